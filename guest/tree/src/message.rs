@@ -276,6 +276,8 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
 
 // The messages of a mirror.
 
+/// A time of the guest's clock, in nanoseconds since 1970.
+pub type Nanos = i64;
 /// Files and links, by their paths.
 pub type Listing = BTreeMap<Vec<u8>, Node>;
 pub type Base = BTreeMap<Vec<u8>, Synced>;
@@ -321,6 +323,11 @@ pub struct Status {
     pub rules: IgnoreFiles,
     /// The paths that differ from the base, as they are now. Also the guest's own files that a program has written again.
     pub changes: Listing,
+    /// When each of `changes` was made, or a later time.
+    pub times: BTreeMap<Vec<u8>, Nanos>,
+    /// The time of the last change in the directory, even if that has left no difference.
+    pub latest: Nanos,
+    pub now: Nanos,
 }
 
 /// Changes the base, and the files with it.

@@ -335,6 +335,34 @@ def test_hard_links_and_mounts_hide_no_write(tree):
     assert tree.dev("cat out/a") == tree.sh("cat out/a") == "kept\n"
 
 
+def test_an_undo_between_two_execs_leaves_the_worktree_alone(tree):
+    def execute(*scripts):
+        for script in scripts:
+            tree.fp("exec", ".", "--", "sh", "-ec", f"cd /app; {script}")
+
+    tree.sh("mkdir dir; echo a >dir/a")
+    tree.dev("true")
+    execute("mkdir new; touch draft new/draft; echo first >>text; rm index.html",
+            "rm -r draft new; sed -i /first/d text; echo two >index.html")
+    tree.dev("true")
+    tree.commit()
+    tree.fp("undo", ".", "2")
+    assert tree.fp("cp", ".:/app/text", "-").endswith("first\n")
+
+    # Work after the undo comes back, even if its files are old.
+    execute("touch later; mv dir moved")
+    assert tree.dev("[ ! -e draft ]; cat index.html") == "two\n"
+    assert tree.sh("git status --short") == " D dir/a\n?? later\n?? moved/\n"
+
+    # So does a step that has never come back, after a redo.
+    execute("touch first", "touch second")
+    tree.fp("undo", ".")
+    tree.fp("dev", "--ours")
+    tree.fp("undo", ".", "--redo")
+    tree.dev("true")
+    assert (tree / "second").exists()
+
+
 def test_a_missing_file_gets_an_example(tree):
     (tree / "forkypig.toml").unlink()
     tree.dev("true", code=2)

@@ -7,7 +7,8 @@
 //! 2. [`Mirror::send`] writes whatever the worktree has that the base has not. It overwrites nothing but the base's versions.
 //!
 //! An undo of the VM returns to the end of a command, when its changes had not come back yet. They would come a second time,
-//! even if the user has deleted them since. So the worktree remembers which changes have returned from which base.
+//! even if the user has deleted them since. So the worktree remembers which changes have returned from which base. Between two
+//! `exec` commands there is no sync, so an undo can also restore versions that it has never seen. It knows those by their times.
 
 mod link;
 mod overtaken;
@@ -86,18 +87,36 @@ impl<'a> Mirror<'a> {
         writer: Writer,
     ) -> Result<ApplyResponse, Failure> {
         let returned = self.worktree.returned(self.status.token)?;
+        let Status {
+            token, latest, now, ..
+        } = self.status;
+        let settled_until = self.worktree.settled_until(token)?;
         let mut update = Update::default();
         let mut new = BTreeSet::new();
         for (path, node) in &self.status.changes {
             let is_own = self.base.get(path).is_some_and(|one| one.is_guests_own);
+            // If the clock was set back, times say nothing.
+            let is_outdated = settled_until < now
+                && self
+                    .status
+                    .times
+                    .get(path)
+                    .is_some_and(|time| *time <= settled_until);
             if returned.get(path).is_some_and(|old| old.is_like(node)) || is_own && !node.exists() {
                 update.entries.push(accepted(path, *node, false));
+            } else if is_outdated {
+                // An apply may have left a new link out, and the guest then keeps it.
+                let is_new_link = node.kind == Kind::Link && !self.base.contains_key(path);
+                update
+                    .entries
+                    .push(accepted(path, *node, is_own || is_new_link));
             } else {
                 new.insert(path.clone());
             }
         }
 
         let mut report = ApplyResponse::default();
+        let mut is_complete = true;
         if !new.is_empty() {
             for (directory, name) in new.iter().map(|path| names::split(path)) {
                 if name.eq_ignore_ascii_case(git::IGNORE_FILE.as_bytes()) {
@@ -109,7 +128,7 @@ impl<'a> Mirror<'a> {
             let mut settled = Listing::new();
             for path in &new {
                 match plan.fate(path) {
-                    Fate::Pending => {}
+                    Fate::Pending => is_complete = false,
                     // Without a base, it counts as new work if Git ever stops ignoring it.
                     Fate::Ignored => {
                         if self.base.contains_key(path) {
@@ -131,9 +150,13 @@ impl<'a> Mirror<'a> {
             self.worktree.note_returned(self.status.token, settled)?;
             report = plan.report();
         }
+        if is_complete && latest > settled_until {
+            self.worktree.note_settled(token, latest)?;
+        }
 
         // After an undo, the base needs a new token even without entries: a command may make the same change again.
-        if !update.entries.is_empty() || !update.ignored.is_empty() || !returned.is_empty() {
+        let was_undone = !returned.is_empty() || latest < settled_until;
+        if !update.entries.is_empty() || !update.ignored.is_empty() || was_undone {
             self.update(update).await?;
         }
         Ok(report)

@@ -7,6 +7,7 @@
 //! | `rules` | The paths of the `.gitignore` files. Only a cache |
 //! | `overtaken` | The versions that syncs have replaced while a command was running |
 //! | `returned/TOKEN` | The changes that have come back from a guest with this base |
+//! | `returned/times` | For each of the last bases, the time up to which all changes of the guest have come back |
 //! | `ignored` | What Git ignored before a guest changed a `.gitignore`, until a sync has found that none of it is exposed |
 
 use std::{
@@ -22,11 +23,15 @@ use serde::{Serialize, de::DeserializeOwned};
 use tree::{
     Hash, LENGTH,
     git::{self, Selection},
-    mirror::{Base, Listing},
+    mirror::{Base, Listing, Nanos},
     names, worktree,
 };
 
 use super::overtaken::Version;
+
+/// How many bases keep their times.
+const SETTLED_BASES: usize = 1000;
+const TIMES: &str = "returned/times";
 
 /// For each directory of a `.gitignore`, the ignored paths below it.
 type Ignored = BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>;
@@ -171,6 +176,22 @@ impl Worktree {
         all.extend(changes);
         fs::create_dir_all(self.state.join("returned"))?;
         write(&self.returned_path(token), &all)
+    }
+
+    pub(super) fn settled_until(&self, token: u128) -> io::Result<Nanos> {
+        let times: BTreeMap<u128, Nanos> = read_or_default(&self.state.join(TIMES))?;
+        Ok(times.get(&token).copied().unwrap_or_default())
+    }
+
+    pub(super) fn note_settled(&self, token: u128, time: Nanos) -> io::Result<()> {
+        let mut times: BTreeMap<u128, Nanos> = read_or_default(&self.state.join(TIMES))?;
+        // Tokens begin with their time.
+        if times.len() == SETTLED_BASES {
+            times.pop_first();
+        }
+        times.insert(token, time);
+        fs::create_dir_all(self.state.join("returned"))?;
+        write(&self.state.join(TIMES), &times)
     }
 
     fn returned_path(&self, token: u128) -> PathBuf {

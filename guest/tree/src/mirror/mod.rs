@@ -12,6 +12,8 @@ mod journal;
 #[cfg(target_os = "linux")]
 mod server;
 #[cfg(target_os = "linux")]
+mod times;
+#[cfg(target_os = "linux")]
 mod watch;
 #[cfg(target_os = "linux")]
 mod writes;
@@ -21,7 +23,7 @@ use std::collections::BTreeMap;
 #[cfg(target_os = "linux")]
 pub use self::server::Server;
 pub use crate::message::{
-    Base, Listing, MirrorRequest, Revision, Status, Synced, Update, Verdicts,
+    Base, Listing, MirrorRequest, Nanos, Revision, Status, Synced, Update, Verdicts,
 };
 
 /// Where the server listens. Each connection carries one [`crate::Request`] and its reply.

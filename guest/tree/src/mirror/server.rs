@@ -113,6 +113,7 @@ impl Server {
             ..Status::default()
         };
         self.watch.examine(root, &self.journal.base, &mut status)?;
+        self.watch.times.report(&mut status);
 
         let unknown = status
             .unknown

@@ -17,7 +17,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{Base, Status, below};
+use super::{Base, Status, below, times::Times};
 use crate::{
     message::{Kind, Node},
     mounts,
@@ -49,11 +49,14 @@ pub struct Watch {
     written: BTreeSet<Vec<u8>>,
     /// Whether Git ignores a path that is not in the base. Those of directories end with `/`.
     verdicts: BTreeMap<Vec<u8>, bool>,
+    pub times: Times,
 }
 
 impl Watch {
     pub fn new(directory: &Path) -> io::Result<Self> {
         let top = directory.canonicalize()?;
+        let mut times = Times::default();
+        times.assume_all_changed();
         Ok(Self {
             top_mount: mounts::read()?.remove(top.as_os_str().as_bytes()),
             top,
@@ -65,6 +68,7 @@ impl Watch {
             suspects: [Vec::new()].into(),
             written: BTreeSet::new(),
             verdicts: BTreeMap::new(),
+            times,
         })
     }
 
@@ -79,6 +83,7 @@ impl Watch {
             };
             if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
                 self.suspects.insert(Vec::new());
+                self.times.assume_all_changed();
             } else if let Some(directory) = self.directories.get(&event.wd()) {
                 let name = event.file_name().map_or(&[][..], |name| name.to_bytes());
                 let path = names::join(directory, name);
@@ -87,6 +92,12 @@ impl Watch {
                     .intersects(ReadFlags::MODIFY | ReadFlags::MOVED_TO)
                 {
                     self.written.insert(path.clone());
+                }
+                if event
+                    .events()
+                    .intersects(ReadFlags::DELETE | ReadFlags::MOVED_FROM | ReadFlags::MOVED_TO)
+                {
+                    self.times.note(&self.top, &path, directory);
                 }
                 self.suspects.insert(path);
             } else if event.events().contains(ReadFlags::IGNORED) {
@@ -221,6 +232,9 @@ impl Watch {
             if counts && kind != Kind::Special {
                 node = root.node(path)?;
             }
+            if node.exists() {
+                self.times.note(&self.top, path, path);
+            }
         }
         // A user who repeats a step of the build expects its result, such as a lock file, even if it is the same.
         let is_written_again =
@@ -247,7 +261,15 @@ impl Watch {
             | WatchFlags::DELETE_SELF
             | WatchFlags::MOVE_SELF;
         let number = self.add_watch(directory, events)?;
-        self.directories.insert(number, directory.to_vec());
+        // No event has told what has happened in a directory without a watch.
+        if self
+            .directories
+            .insert(number, directory.to_vec())
+            .as_deref()
+            != Some(directory)
+        {
+            self.times.note(&self.top, directory, directory);
+        }
         self.watched.insert(directory.to_vec());
         Ok(())
     }
