@@ -71,10 +71,11 @@ mod volume_content;
 mod volume_node;
 mod wait;
 mod wake;
+mod worktrees;
 
 pub use self::{
     guest::asked::GuestRequests, heartbeat::Heartbeats, resized::ResizedSnapshots,
-    steps::unattended::UnattendedSteps,
+    steps::unattended::UnattendedSteps, worktrees::AbandonedWorktrees,
 };
 
 use std::sync::Arc;

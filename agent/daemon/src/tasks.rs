@@ -140,6 +140,7 @@ impl Background {
                 sweep_uploads(Arc::clone(node)).boxed(),
                 VolumeReconciler::new(&node.volumes).run().boxed(),
                 drain_volumes(node),
+                api::AbandonedWorktrees::from_node(node).run().boxed(),
                 api::ResizedSnapshots::from_node(node)
                     .keep_templates_warm()
                     .boxed(),

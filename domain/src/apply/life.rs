@@ -5,9 +5,10 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{expiry::check, fields::invalid, operation, removal, rescue, schedule, vm};
 use crate::{
     command::ObjectName,
+    features::RELEASE_0_8,
     ids::{BuildId, LeaseId, SnapshotId, VmId},
     kind::ObjectKind,
-    model::{BuildState, Lease, Life, Millis, OperationKind, Overdue, State},
+    model::{BuildState, Lease, Life, Millis, OperationKind, Overdue, State, WORKTREE_LABEL},
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
@@ -208,7 +209,19 @@ impl State {
         })
     }
 
-    /// Objects whose lifetime is over at `now`.
+    /// The machines of worktrees whose time is over at `now`. They may have work, so only their nodes delete them.
+    pub fn overdue_worktrees(&self, now: Millis) -> impl Iterator<Item = VmId> {
+        let ending = self.vms.ending_by(now);
+        ending.filter(|id| self.is_worktree(*id) && !self.review.kept_vms.contains(id))
+    }
+
+    fn is_worktree(&self, id: VmId) -> bool {
+        let vm = self.vms.get(&id);
+        self.has_feature(RELEASE_0_8)
+            && vm.is_some_and(|vm| vm.labels.get(WORKTREE_LABEL) == Some(&vm.name))
+    }
+
+    /// Objects whose lifetime is over at `now`, without the [`Self::overdue_worktrees`].
     pub fn overdue(&self, now: Millis) -> Overdue {
         let leases = self.leases.iter();
         let leases: Vec<LeaseId> = leases
@@ -225,7 +238,8 @@ impl State {
         let leased = leases.iter().flat_map(|lease| self.vms.leased(*lease));
         let maps = self.maps.values();
         let maps = maps.filter(|map| map.kept_until().is_some_and(|end| end <= now));
-        let mut vms: Vec<VmId> = self.vms.ending_by(now).chain(leased).collect();
+        let ending = self.vms.ending_by(now).filter(|id| !self.is_worktree(*id));
+        let mut vms: Vec<VmId> = ending.chain(leased).collect();
 
         vms.retain(|id| !self.review.kept_vms.contains(id));
         snapshots.retain(|id| !self.review.kept_snapshots.contains(id));

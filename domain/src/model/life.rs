@@ -6,6 +6,9 @@ use crate::{
     layout::layouts,
 };
 
+/// A label of the machines of `fpagent dev`. Its value is the machine's name, which tells it from its forks.
+pub const WORKTREE_LABEL: &str = "forkypig.worktree";
+
 /// How long an object is kept.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Life {

@@ -296,6 +296,8 @@ pub enum MirrorRequest {
     Base,
     /// Answers with [`crate::Reply::Edited`].
     Update(Update),
+    /// Looks at all files, and answers with [`crate::Reply::Done`] only if none of them may have to come back.
+    ConfirmClean,
 }
 
 /// What the client has found out since the last [`Status`].

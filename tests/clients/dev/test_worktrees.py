@@ -1,6 +1,5 @@
 """`fpagent dev` in worktrees."""
 
-import json
 import re
 import shlex
 import signal
@@ -58,11 +57,8 @@ def test_commands_see_the_worktree_and_their_changes_come_back(tree):
     tree.sh("sed -i s/5/local/ text")
     assert "conflict  text" in running.communicate()[1] and running.returncode == 1
     assert not (tree / "also").exists()
-    [vm] = data("vm", "ls")["items"]
-    assert not vm.get("expiresAt")
     tree.fp("dev", "--rm", code=1)
     assert tree.fp("dev", "--ours", "--", "sed", "-n", "5p", "text") == "local\n" and (tree / "also").exists()
-    assert data("vm", "ls")["items"][0].get("expiresAt")
 
     # An undo restores the machine, and never the user's files.
     tree.dev("echo data >/database; echo migration >0001")
@@ -73,7 +69,6 @@ def test_commands_see_the_worktree_and_their_changes_come_back(tree):
 
     # Work of other commands is kept until it has come back, also through sleep and a boot.
     tree.fp("exec", ".", "--", "sh", "-c", "echo by-exec >by-exec; echo last words >/dev/console")
-    assert not data("vm", "ls")["items"][0].get("expiresAt")
     tree.fp("vm", "suspend", ".")
     tree.fp("exec", ".", "--", "true")
     assert "last words" in tree.fp("logs", ".")
@@ -151,7 +146,7 @@ def test_a_machine_gets_nothing_of_other_worktrees_and_nothing_that_git_ignores(
     assert tree.dev("cat .env") == "secret\n"
 
 
-def test_commands_that_overlap_lose_no_edit_and_keep_the_machine(tree):
+def test_commands_that_overlap_lose_no_edit(tree):
     running = tree.start("dev", "--", "sh", "-ec", "cp text /old; echo read; read line; sed s/1/guest/ /old >text")
     assert running.stdout.readline() == "read\n"
     tree.sh("sed -i s/9/local/ text; sed -i s/one/two/ index.html")
@@ -163,17 +158,13 @@ def test_commands_that_overlap_lose_no_edit_and_keep_the_machine(tree):
     assert running.stdout.readline() == "waiting\n"
     tree.dev("true")
     running.communicate("\n")
-    [vm] = data("vm", "ls")["items"]
-    assert not vm.get("expiresAt")
 
-    # The machine follows a worktree that is moved, and is kept for a command from elsewhere.
+    # The machine follows a worktree that is moved.
     tree.sh("cp -a . ../copy")
     moved = type(tree)(tree.path.rename(tree.path.with_name("moved")))
     assert "has no machine" in type(tree)(tree.path.with_name("copy")).fp("dev", "--rm")
     tree.path.mkdir()
     assert moved.dev("cat late") == "late\n"
-    type(tree)(tree.path.parent).fp("exec", vm["name"], "--", "touch", "more")
-    assert [one.get("expiresAt") for one in data("vm", "ls")["items"]] in ([None], [""])
 
 
 def test_only_what_a_command_can_have_read_is_the_base_of_its_changes(tree):
@@ -218,15 +209,30 @@ def test_an_undo_keeps_what_requests_have_stored(tree):
         watch.communicate()
 
 
-def test_a_forwarded_port_keeps_the_machine_until_the_next_sync(tree):
-    tree.dev("true")
-    forward = tree.start("forward", ".", "0:8000", "-o", "json")
-    try:
-        assert httpx.get(f"http://127.0.0.1:{json.loads(forward.stdout.readline())['localPort']}").text == "one\n"
-    finally:
-        forward.send_signal(signal.SIGINT)
-        forward.communicate()
-    assert not data("vm", "ls")["items"][0].get("expiresAt")
+def test_a_machine_expires_only_without_work(tree):
+    def expire():
+        """Returns the machines after the end of the lifetime."""
+        [vm] = data("vm", "ls")["items"]
+        tree.fp("keep", "vm", vm["name"], "--ttl", "2s")
+        ends = [vm.get("expiresAt") for vm in data("vm", "ls")["items"]]
+        until(lambda: not any(vm.get("expiresAt") in ends for vm in data("vm", "ls")["items"]))
+        return data("vm", "ls")["items"]
+
+    # A server writes by itself, after the last sync.
+    tree.dev("mkfifo /go; (read line </go; echo upload >upload; echo >/go) >/dev/null 2>&1 &")
+    tree.fp("exec", ".", "--", "sh", "-c", "echo >/go; cat /go")
+    tree.fp("vm", "suspend", ".")
+    [vm] = expire()
+    assert not vm.get("expiresAt")
+
+    # Nobody can ask a stopped guest.
+    tree.fp("vm", "stop", ".")
+    assert expire()
+
+    tree.dev("echo ignored >cache/new")
+    assert (tree / "upload").exists() and data("vm", "ls")["items"][0].get("expiresAt")
+    tree.fp("vm", "suspend", ".")
+    assert not expire()
 
 
 def test_ignore_rules_hide_no_work(tree):

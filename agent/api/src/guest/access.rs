@@ -40,7 +40,7 @@ pub(super) const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 const BUSY_CONTACT_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Returns the agent of a guest on this node. Wakes the VM if it sleeps, and waits until the agent answers.
-pub(super) async fn guest(
+pub(crate) async fn guest(
     guests: &Guests,
     found: &Found,
     deadline: Instant,

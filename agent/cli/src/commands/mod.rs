@@ -78,12 +78,8 @@ pub async fn execute(
     command: CliCommand,
     program: fn() -> Command,
 ) -> Result<(), Failure> {
-    match &command {
-        CliCommand::Undo(args) if args.redo => {
-            worktree_vm::keep_for_sync(&context, &args.vm).await?
-        }
-        CliCommand::Forward(args) => worktree_vm::keep_for_sync(&context, &args.vm).await?,
-        _ => {}
+    if let CliCommand::Forward(args) = &command {
+        worktree_vm::renew(&context, &args.vm).await?;
     }
     let _worktrees_lock = match changed_vm(&command) {
         Some(vm) => worktree_vm::hold(&context, &vm).await?,

@@ -1,4 +1,4 @@
-//! What all commands must do for the machines of `fpagent dev`: keep them while they may have work, and save what requests have
+//! What all commands must do for the machines of `fpagent dev`: renew their lifetimes, and save what requests have
 //! stored before a step. They find a worktree's state by its machine's name, from any directory.
 
 use std::{
@@ -10,6 +10,7 @@ use std::{
 
 use builder::machine::{RunningVm, tool};
 use client::{ask, change, failure::Failure, reach::Reach};
+use domain::WORKTREE_LABEL;
 use guest::{container::BUSYBOX, steps::LABEL};
 use proto::v1::{GetVmRequest, Keep, Reason, keep::HowLong, set_keep_request::Object};
 use ulid::Ulid;
@@ -21,8 +22,8 @@ use crate::{context::Context, project::Identity};
 pub(super) const COMMANDS: &str = "commands.lock";
 /// A file in the worktree's state. It exists if a port has got a request since the last step.
 const REQUESTS: &str = "requests";
-/// A label of the machines of worktrees. Its value is the machine's name, which tells it from its forks.
-pub(super) const MACHINE_LABEL: &str = "dev";
+/// How long a machine stays after its last command. Its node then deletes it, unless it has work that has not come back.
+pub(super) const LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Has a link to the state of each worktree, named after its machine.
 fn links() -> Result<PathBuf, Failure> {
@@ -46,7 +47,7 @@ pub(super) fn register(identity: &Identity) -> Result<(), Failure> {
     Ok(fs::rename(new, link)?)
 }
 
-/// If `vm` is the machine of a worktree, keeps it until the first sync after the result is dropped.
+/// If `vm` is the machine of a worktree, renews its lifetime. Syncs know of a running command until the result is dropped.
 pub(super) async fn hold(context: &Context, vm: &str) -> Result<Option<File>, Failure> {
     let may_be_id = Ulid::from_string(vm).is_ok() && links().is_ok_and(|links| links.exists());
     if !vm.starts_with("dev-") && !may_be_id {
@@ -58,7 +59,7 @@ pub(super) async fn hold(context: &Context, vm: &str) -> Result<Option<File>, Fa
     if state_of(&vm).is_none() {
         // The command itself reports a VM that cannot be found.
         match ask!(reach, vms.get_vm, GetVmRequest { vm: vm.clone() }) {
-            Ok(found) if found.labels.get(MACHINE_LABEL) == Some(&found.name) => vm = found.name,
+            Ok(found) if found.labels.get(WORKTREE_LABEL) == Some(&found.name) => vm = found.name,
             _ => return Ok(None),
         }
     }
@@ -67,15 +68,15 @@ pub(super) async fn hold(context: &Context, vm: &str) -> Result<Option<File>, Fa
         .map(|state| File::create(state.join(COMMANDS)))
         .transpose()?;
     lock.as_ref().map_or(Ok(()), File::lock_shared)?;
-    set_lifetime(&reach, &vm, None).await?;
+    set_lifetime(&reach, &vm, LIFETIME).await?;
     save_requests(&reach, &vm).await?;
     Ok(lock)
 }
 
-/// Keeps the machine of a worktree until its next sync. For commands that can change its files without running a program.
-pub(super) async fn keep_for_sync(context: &Context, vm: &str) -> Result<(), Failure> {
+/// Like [`hold`], for a command that runs no program.
+pub(super) async fn renew(context: &Context, vm: &str) -> Result<(), Failure> {
     match state_of(vm) {
-        Some(_) => set_lifetime(&context.reach()?, vm, None).await,
+        Some(_) => set_lifetime(&context.reach()?, vm, LIFETIME).await,
         None => Ok(()),
     }
 }
@@ -111,18 +112,14 @@ pub(super) async fn save_requests(reach: &Reach, vm: &str) -> Result<(), Failure
 }
 
 /// Does nothing if the VM is missing.
-pub(super) async fn set_lifetime(
-    reach: &Reach,
-    vm: &str,
-    keep: Option<Keep>,
-) -> Result<(), Failure> {
+pub(super) async fn set_lifetime(reach: &Reach, vm: &str, time: Duration) -> Result<(), Failure> {
     let object = Some(Object::Vm(vm.to_owned()));
     match change!(
         reach,
         leases.set_keep,
         SetKeepRequest {
             object: object,
-            keep: keep
+            keep: Some(ttl(time))
         }
     ) {
         Err(failure) if failure.reason == Reason::NotFound => Ok(()),

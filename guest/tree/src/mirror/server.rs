@@ -77,6 +77,11 @@ impl Server {
             Request::Mirror(MirrorRequest::Update(update)) => {
                 Reply::Edited(self.update(&mut root, update)?)
             }
+            Request::Mirror(MirrorRequest::ConfirmClean) => {
+                // A write through a mapping may have had no event yet.
+                self.watch.suspect(b"");
+                self.confirm_clean(&mut root)?
+            }
             Request::Read(pieces) => Reply::Bytes(self.journal.read(&mut root, &pieces)?.into()),
             Request::Put(chunks) => {
                 let mut record = self.take_record(&mut root)?;
@@ -90,6 +95,15 @@ impl Server {
                 tree.carry_out(other)?
             }
         })
+    }
+
+    fn confirm_clean(&mut self, root: &mut Root) -> io::Result<Reply> {
+        let mut status = Status::default();
+        self.watch.examine(root, &self.journal.base, &mut status)?;
+        if status.changes.is_empty() && status.unknown.is_empty() {
+            return Ok(Reply::Done);
+        }
+        Err(io::Error::other("files have changed"))
     }
 
     fn take_record(&mut self, root: &mut Root) -> io::Result<Record> {

@@ -1,7 +1,6 @@
 //! The VM of a worktree: its creation, its syncs, and its lifetime.
 //!
-//! The VM expires a week after its last sync. While it may have work that has not come back, it has no lifetime at all: each
-//! command removes the lifetime first, and only a sync that leaves nothing behind sets it again.
+//! Each sync renews the lifetime. When that is over, the VM's node asks the guest whether it has work, and only then deletes it.
 
 use std::{
     ffi::OsString,
@@ -17,6 +16,7 @@ use client::{
     failure::{Failure, FailureKind},
     reach::Reach,
 };
+use domain::WORKTREE_LABEL;
 use proto::v1::{
     ApplyOptions, CheckpointPolicy, ForkRequest, GetVmRequest, PowerAction, Reason, VmState,
     WaitFor, WaitVmRequest,
@@ -31,13 +31,12 @@ use super::{
 };
 use crate::{
     args::work::ExecArgs,
-    commands::worktree_vm::{COMMANDS, MACHINE_LABEL, save_requests, set_lifetime, ttl},
+    commands::worktree_vm::{COMMANDS, LIFETIME, save_requests, set_lifetime, ttl},
     context::Context,
     output::printable,
     views::history::change_text,
 };
 
-const LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 /// How long the state of a replaced machine is kept.
 const REPLACED_FOR: Duration = Duration::from_secs(24 * 3600);
 const SLEEP_AFTER: Duration = Duration::from_secs(15 * 60);
@@ -50,8 +49,6 @@ pub(super) struct Machine<'a> {
     options: ApplyOptions,
     /// See [`COMMANDS`].
     commands: File,
-    /// True if the last look has left no work behind in the machine.
-    is_clean: bool,
     /// The token of the base with which `refresh` has last succeeded.
     refreshed: Option<u128>,
     /// The files of the last sync, if it has succeeded, and what its machine was built from.
@@ -71,7 +68,6 @@ impl<'a> Machine<'a> {
             },
             options,
             commands: File::create(dev.worktree.state.join(COMMANDS))?,
-            is_clean: false,
             refreshed: None,
             sent: None,
             pid: 0,
@@ -90,8 +86,7 @@ impl<'a> Machine<'a> {
     /// Brings the machine up to date.
     pub async fn sync(&mut self, renewal: Renewal) -> Result<(), Failure> {
         let _turn = self.take_turn().await?;
-        let prepared = Box::pin(self.prepare(renewal)).await;
-        prepared.and(self.release().await)
+        Box::pin(self.prepare(renewal)).await.map(drop)
     }
 
     /// True if the worktree has changed since the last sync, or if the VM may have, by an undo. Does not wake the VM.
@@ -109,7 +104,7 @@ impl<'a> Machine<'a> {
         Ok(has_new_process || self.sent != Some((files, inputs)))
     }
 
-    /// Like [`Self::sync`], but keeps the machine until [`Self::finish`]. Returns the arguments that run `command`.
+    /// Like [`Self::sync`], but counts as a running command until [`Self::finish`]. Returns the arguments that run `command`.
     pub async fn begin_command(
         &mut self,
         renewal: Renewal,
@@ -117,13 +112,7 @@ impl<'a> Machine<'a> {
         command: Vec<OsString>,
     ) -> Result<ExecArgs, Failure> {
         let _turn = self.take_turn().await?;
-        let notes = match Box::pin(self.prepare(renewal)).await {
-            Ok(notes) => notes,
-            Err(failure) => {
-                let _the_first_failure_counts = self.release().await;
-                return Err(failure);
-            }
-        };
+        let notes = Box::pin(self.prepare(renewal)).await?;
         self.commands.lock_shared()?;
         self.writer = Writer::Command(SystemTime::now());
         save_requests(self.reach(), &self.link.vm).await?;
@@ -143,8 +132,7 @@ impl<'a> Machine<'a> {
 
         let mirror = self.look().await?;
         let mirror = mirror.filter(|mirror| !mirror.status.changes.is_empty());
-        self.bring_back(mirror).await?;
-        self.release().await
+        self.bring_back(mirror).await.map(drop)
     }
 
     pub async fn remove(&mut self) -> Result<(), Failure> {
@@ -165,13 +153,13 @@ impl<'a> Machine<'a> {
     }
 
     async fn prepare(&mut self, mut renewal: Renewal) -> Result<Notes, Failure> {
-        self.is_clean = false;
         self.sent = None;
         let mut attempts = 0;
         let (mirror, files) = loop {
             attempts += 1;
-            let (files, mirror, held) = join!(self.dev.worktree.list(), self.look(), self.hold());
-            let (mirror, mut files) = (held.and(mirror)?, files?);
+            let renewing = set_lifetime(self.reach(), &self.link.vm, LIFETIME);
+            let (files, mirror, renewed) = join!(self.dev.worktree.list(), self.look(), renewing);
+            let (mirror, mut files) = (renewed.and(mirror)?, files?);
             let has_changes = mirror
                 .as_ref()
                 .is_some_and(|mirror| !mirror.status.changes.is_empty());
@@ -189,9 +177,8 @@ impl<'a> Machine<'a> {
             }
             match mirror.send(&files).await {
                 Ok(true) => break (mirror, files),
-                Ok(false) if attempts < ATTEMPTS => self.is_clean = false,
+                Ok(false) if attempts < ATTEMPTS => {}
                 Ok(false) => {
-                    self.is_clean = false;
                     let problem =
                         "a program in the machine keeps changing files that have changed here too";
                     return Err(Failure::refused(problem, "stop it, or let Git ignore them"));
@@ -247,7 +234,7 @@ impl<'a> Machine<'a> {
 
         let request = ForkRequest {
             name: self.link.vm.clone(),
-            labels: [(MACHINE_LABEL.to_owned(), self.link.vm.clone())].into(),
+            labels: [(WORKTREE_LABEL.to_owned(), self.link.vm.clone())].into(),
             keep: Some(ttl(LIFETIME)),
             sleep_after_ms: units::millis(SLEEP_AFTER),
             checkpoints: Some(CheckpointPolicy {
@@ -258,9 +245,9 @@ impl<'a> Machine<'a> {
         };
         self.dev.worktree.forget_returned()?;
         snapshots::fork(self.context(), &warm, request).await?;
-        let (mirror, held) = join!(self.look(), self.hold());
-        let mut mirror = held
-            .and(mirror)?
+        let mut mirror = self
+            .look()
+            .await?
             .ok_or_else(|| Failure::refused("the new machine was deleted", ""))?;
         // What the entry point has written since the snapshot's last sync is no work of this worktree.
         mirror.disown_changes().await?;
@@ -311,7 +298,6 @@ impl<'a> Machine<'a> {
         &mut self,
         mut mirror: Option<Mirror<'a>>,
     ) -> Result<Option<Mirror<'a>>, Failure> {
-        self.is_clean = false;
         let project = self.dev.project().ok();
         let mut attempts = 0;
         while let Some(one) = &mut mirror {
@@ -362,7 +348,6 @@ impl<'a> Machine<'a> {
             }
             break;
         }
-        self.is_clean = true;
         Ok(mirror)
     }
 
@@ -408,17 +393,6 @@ impl<'a> Machine<'a> {
         }
         snapshots::start_mirror(&self.link, None).await?;
         look().await.map(Some)
-    }
-
-    async fn hold(&self) -> Result<(), Failure> {
-        set_lifetime(self.reach(), &self.link.vm, None).await
-    }
-
-    async fn release(&self) -> Result<(), Failure> {
-        if !self.is_clean || self.check_unused().is_err() {
-            return Ok(());
-        }
-        set_lifetime(self.reach(), &self.link.vm, Some(ttl(LIFETIME))).await
     }
 
     fn check_unused(&self) -> Result<(), Failure> {

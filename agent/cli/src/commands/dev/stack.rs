@@ -17,10 +17,7 @@ use super::{
     snapshots::{self, Notes, Purpose, STACK_TTL},
 };
 use crate::{
-    commands::{
-        build::with_cluster,
-        worktree_vm::{set_lifetime, ttl},
-    },
+    commands::{build::with_cluster, worktree_vm::set_lifetime},
     terminal,
 };
 
@@ -91,7 +88,7 @@ pub(super) async fn run(dev: &Dev<'_>, snapshot: Option<String>) -> Result<(), F
             })
             .await?;
         if verdict.is_some_and(|line| line.starts_with(b"keep")) {
-            set_lifetime(cluster.reach, &vm, Some(ttl(KEPT_FOR))).await?;
+            set_lifetime(cluster.reach, &vm, KEPT_FOR).await?;
             let change = Some(Change::SleepAfterMs(units::millis(SLEEP_AFTER)));
             change!(
                 cluster.reach,
