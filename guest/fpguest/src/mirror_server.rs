@@ -1,6 +1,7 @@
 //! `fpguest mirror`: starts the server for `fpagent dev`, which [`tree::mirror`] describes.
 
 use std::{
+    collections::BTreeMap,
     fs::{self, Permissions},
     io::{self, Read as _, Write as _},
     os::{
@@ -18,8 +19,8 @@ use std::{
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tree::{
-    LENGTH,
-    mirror::{SOCKET, STATE, Server},
+    LENGTH, Request,
+    mirror::{COMMAND_ID, MirrorRequest, SOCKET, STATE, Server},
 };
 
 /// The pause after each reading of events, so that a busy program's events are merged.
@@ -29,6 +30,10 @@ const EVENT_PAUSE: Timespec = Timespec {
 };
 /// A client that is silent for this long has gone.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Limit for the connections that wait for the ends of commands. A client whose connection is closed asks again.
+const MAX_WAITING: usize = 64;
+/// How long the end of a command waits for the server.
+const END_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_WATCHES: &str = "/proc/sys/fs/inotify/max_user_watches";
 
 /// The first start in a guest names the directory. `serve` is the server itself, with its socket as standard input.
@@ -65,6 +70,7 @@ pub fn run(words: &[String]) -> io::Result<()> {
 fn serve(directory: &Path) -> io::Result<()> {
     let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut server = Server::new(directory.into(), STATE.into())?;
+    let mut waiting = BTreeMap::new();
     loop {
         let mut all = [listener.as_fd(), server.events()]
             .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
@@ -73,12 +79,16 @@ fn serve(directory: &Path) -> io::Result<()> {
 
         let mut clients = [PollFd::new(&listener, PollFlags::IN)];
         if rustix::io::retry_on_intr(|| poll(&mut clients, Some(&EVENT_PAUSE)))? > 0 {
-            let _the_client_repeats_it = answer(&mut server, listener.accept()?.0);
+            let _the_client_repeats_it = answer(&mut server, &mut waiting, listener.accept()?.0);
         }
     }
 }
 
-fn answer(server: &mut Server, mut client: UnixStream) -> io::Result<()> {
+fn answer(
+    server: &mut Server,
+    waiting: &mut BTreeMap<u128, UnixStream>,
+    mut client: UnixStream,
+) -> io::Result<()> {
     client.set_read_timeout(Some(CLIENT_TIMEOUT))?;
     client.set_write_timeout(Some(CLIENT_TIMEOUT))?;
     let mut length = [0; LENGTH];
@@ -86,6 +96,44 @@ fn answer(server: &mut Server, mut client: UnixStream) -> io::Result<()> {
     let mut request = vec![0; u32::from_le_bytes(length) as usize];
     client.read_exact(&mut request)?;
 
-    let reply = server.answer(tree::decode(&request)?);
-    client.write_all(&tree::encode(&reply)?)
+    let request = tree::decode(&request)?;
+
+    let asker = match request {
+        Request::Mirror(MirrorRequest::ConfirmCleanAfter(id)) => {
+            if waiting.len() == MAX_WAITING {
+                waiting.pop_first();
+            }
+            waiting.insert(id, client);
+            return Ok(());
+        }
+        Request::Mirror(MirrorRequest::CommandEnded(id)) => waiting.remove(&id),
+        _ => None,
+    };
+
+    let reply = tree::encode(&server.answer(request))?;
+    let _it_may_have_gone = asker.map(|mut asker| asker.write_all(&reply));
+    client.write_all(&reply)
+}
+
+/// Returns the id that `fpagent dev` has given to a command with these variables.
+pub fn command_id(env: &[impl AsRef<[u8]>]) -> Option<u128> {
+    env.iter().find_map(|variable| {
+        let value = str::from_utf8(variable.as_ref())
+            .ok()?
+            .strip_prefix(COMMAND_ID)?;
+        value.strip_prefix('=')?.parse().ok()
+    })
+}
+
+/// Tells the server that a command has ended. Waits for its answer, which the command's checkpoint would otherwise delay.
+pub async fn report_end(id: u128) -> io::Result<()> {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    let request = tree::encode(&Request::Mirror(MirrorRequest::CommandEnded(id)))?;
+    let reporting = async {
+        let mut server = tokio::net::UnixStream::connect(SOCKET).await?;
+        server.write_all(&request).await?;
+        server.read_u8().await.map(drop)
+    };
+    tokio::time::timeout(END_TIMEOUT, reporting).await?
 }

@@ -298,6 +298,11 @@ pub enum MirrorRequest {
     Update(Update),
     /// Looks at all files, and answers with [`crate::Reply::Done`] only if none of them may have to come back.
     ConfirmClean,
+    /// Like `ConfirmClean`, but trusts the events, and is answered when the command with this id has ended. The client asks
+    /// beforehand, and so gets the answer together with the exit code.
+    ConfirmCleanAfter(u128),
+    /// Comes from the guest agent, and gets the same answer.
+    CommandEnded(u128),
 }
 
 /// What the client has found out since the last [`Status`].

@@ -409,6 +409,12 @@ pub async fn notes(link: &Link, worktree: &Worktree) -> Result<Vec<u8>, Failure>
     Ok(status(link, worktree, None).await?.notes)
 }
 
+/// Waits for the end of the command with this [id](mirror::COMMAND_ID). Returns true if it is sure that nothing has to come back.
+pub async fn is_clean_after(link: &Link, id: u128) -> bool {
+    let request = Request::Mirror(MirrorRequest::ConfirmCleanAfter(id));
+    matches!(link.ask(&request).await, Ok(Reply::Done))
+}
+
 /// Makes `node` the base of a path, without writing it.
 fn accepted(path: &[u8], node: Node, is_guests_own: bool) -> Revision {
     Revision {

@@ -77,11 +77,7 @@ async fn warn_if_member(reach: &Reach, source: &str) {
     }
 }
 
-pub(super) async fn run_in_vm(
-    context: &Context,
-    reach: &Reach,
-    args: ExecArgs,
-) -> Result<(), Failure> {
+async fn run_in_vm(context: &Context, reach: &Reach, args: ExecArgs) -> Result<(), Failure> {
     if args.detach {
         return detached::start(context, wrap(reach, args).await?).await;
     }

@@ -28,6 +28,8 @@ pub use crate::message::{
 
 /// Where the server listens. Each connection carries one [`crate::Request`] and its reply.
 pub const SOCKET: &str = "/dev/.forkypig/mirror-1";
+/// A variable of a command, with the id for [`MirrorRequest::ConfirmCleanAfter`].
+pub const COMMAND_ID: &str = "FORKYPIG_DEV_COMMAND";
 /// The server's directory. `fpagent diff` leaves it out.
 pub const STATE: &str = "/var/lib/forkypig/mirror";
 

@@ -82,6 +82,9 @@ impl Server {
                 self.watch.suspect(b"");
                 self.confirm_clean(&mut root)?
             }
+            Request::Mirror(
+                MirrorRequest::ConfirmCleanAfter(_) | MirrorRequest::CommandEnded(_),
+            ) => self.confirm_clean(&mut root)?,
             Request::Read(pieces) => Reply::Bytes(self.journal.read(&mut root, &pieces)?.into()),
             Request::Put(chunks) => {
                 let mut record = self.take_record(&mut root)?;

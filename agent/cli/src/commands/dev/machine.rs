@@ -6,11 +6,12 @@ use std::{
     ffi::OsString,
     fs::{self, File, TryLockError},
     path::Path,
+    pin::pin,
     rc::Rc,
     time::{Duration, SystemTime},
 };
 
-use apply::mirror::{Link, Mirror, Writer};
+use apply::mirror::{Link, Mirror, Writer, is_clean_after};
 use client::{
     ask, change,
     failure::{Failure, FailureKind},
@@ -21,8 +22,11 @@ use proto::v1::{
     ApplyOptions, CheckpointPolicy, ForkRequest, GetVmRequest, PowerAction, Reason, VmState,
     WaitFor, WaitVmRequest,
 };
-use tokio::{join, time::sleep};
-use tree::mirror::{Listing, below};
+use tokio::{
+    join,
+    time::{sleep, timeout},
+};
+use tree::mirror::{COMMAND_ID, Listing, below};
 
 use super::{
     inputs::{self, Inputs},
@@ -31,7 +35,10 @@ use super::{
 };
 use crate::{
     args::work::ExecArgs,
-    commands::worktree_vm::{COMMANDS, LIFETIME, save_requests, set_lifetime, ttl},
+    commands::{
+        exec,
+        worktree_vm::{COMMANDS, LIFETIME, save_requests, set_lifetime, ttl},
+    },
     context::Context,
     output::printable,
     views::history::change_text,
@@ -40,6 +47,8 @@ use crate::{
 /// How long the state of a replaced machine is kept.
 const REPLACED_FOR: Duration = Duration::from_secs(24 * 3600);
 const SLEEP_AFTER: Duration = Duration::from_secs(15 * 60);
+/// How long to wait for [`is_clean_after`] when a command has ended. It has no answer if the command was aborted.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 /// How often a sync begins again because a file has changed under it.
 const ATTEMPTS: usize = 4;
 
@@ -123,6 +132,32 @@ impl<'a> Machine<'a> {
             notes.create_directory(&self.link, subdirectory).await?;
         }
         Ok(notes.program(&self.dev.project()?, &self.link.vm, subdirectory, command))
+    }
+
+    /// Runs the program of [`Self::begin_command`], and brings its changes back, even if it has failed or was interrupted.
+    pub async fn run_command(&mut self, program: ExecArgs) -> Result<(), Failure> {
+        let id = ulid::Ulid::generate().0;
+        let mut start = exec::start_of(self.context(), self.reach(), program).await?;
+        start.env.push(format!("{COMMAND_ID}={id}").into());
+
+        let (ran, is_clean) = {
+            let mut asking = pin!(is_clean_after(&self.link, id));
+            let mut running = pin!(exec::attend(self.reach(), start));
+            tokio::select! {
+                is_clean = &mut asking => (running.await, is_clean),
+                ran = &mut running => (ran, timeout(ANSWER_TIMEOUT, asking).await == Ok(true)),
+            }
+        };
+        if is_clean {
+            return ran;
+        }
+        match (ran, self.finish().await) {
+            (Err(failure), Err(other)) => {
+                eprintln!("{}", other.line());
+                Err(failure)
+            }
+            (ran, finished) => ran.and(finished),
+        }
     }
 
     /// Brings back what a command has changed.

@@ -36,7 +36,7 @@ use self::{
     machine::Machine,
     session::{Dev, Renewal},
 };
-use super::{exec, worktree_vm};
+use super::worktree_vm;
 use crate::{
     args::dev::DevArgs,
     context::Context,
@@ -108,16 +108,7 @@ async fn run_command(
     let mut program = interruptible(machine.begin_command(renewal, subdirectory, command)).await?;
     program.interactive = true;
     program.terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
-    let ran = exec::run_in_vm(machine.context(), machine.reach(), program).await;
-
-    // The changes of a command that has failed, or was interrupted, come back too.
-    match (ran, machine.finish().await) {
-        (Err(failure), Err(other)) => {
-            eprintln!("{}", other.line());
-            Err(failure)
-        }
-        (ran, finished) => ran.and(finished),
-    }
+    machine.run_command(program).await
 }
 
 /// Serves the ports, and syncs whenever the machine is out of date. Ends only if the first sync fails.

@@ -46,6 +46,7 @@ use super::{
     shared::Agent,
     steps::Step,
 };
+use crate::mirror_server;
 
 pub use self::calls::Calls;
 
@@ -75,6 +76,8 @@ struct Call {
     has_key: bool,
     is_like_sshd: bool,
     input_ends_in_forks: bool,
+    /// Set for a command of `fpagent dev`.
+    mirror_id: Option<u128>,
 }
 
 /// Runs a program and reports its result to the host.
@@ -94,6 +97,7 @@ pub async fn run(agent: Arc<Agent>, mut stream: Stream, request: Exec, step: Opt
         .env
         .iter()
         .any(|entry| entry == INPUT_ENDS_IN_FORKS.as_bytes());
+    let mirror_id = mirror_server::command_id(&request.env);
     let limit = match request.timeout_ms {
         0 => Duration::MAX,
         ms => Duration::from_millis(ms),
@@ -129,6 +133,7 @@ pub async fn run(agent: Arc<Agent>, mut stream: Stream, request: Exec, step: Opt
         has_key,
         is_like_sshd,
         input_ends_in_forks,
+        mirror_id,
     });
     let serving = tokio::spawn(serve(agent, Arc::clone(&call), stream, registered));
 
@@ -294,6 +299,9 @@ impl Call {
         }
         output.cut();
         errors.cut();
+        if let Some(id) = self.mirror_id {
+            let _the_client_asks_again = mirror_server::report_end(id).await;
+        }
 
         self.end.send_replace(Some(FromProgram {
             end: Some(end),
