@@ -5,8 +5,8 @@
 //! guest's timers run by the clock. So operations, and the calls to new guests, wait in one line while earlier calls keep the CPUs
 //! busy. The requests for the oldest of these guests come first.
 //!
-//! A call counts only while its guest computes, and only for its first seconds of CPU time. A guest that computes for ever
-//! therefore holds up nobody, and neither does one that waits. Calls to older guests never wait, so terminals stay responsive.
+//! A call counts only while its guest computes, and only for its first seconds of CPU time. Calls to older guests never wait, so
+//! terminals stay responsive. They do not count either, or a client that keeps calling a busy guest would hold the line up for ever.
 
 use std::{collections::BTreeMap, iter::successors, time::Duration};
 
@@ -82,14 +82,16 @@ pub fn requester<'a>(
 }
 
 impl Pace {
-    /// Counts a call to the guest in process `pid`, which has run for `age`. A new guest first waits for its turn, but at most
-    /// for `limit`.
+    /// Counts a call to the guest in process `pid`, if that is new. The guest has run for `age`. The call first waits for its turn,
+    /// but at most for `limit`.
     pub async fn begin_call(&self, by: Requester<'_>, pid: u32, age: Duration, limit: Duration) {
-        let Ok(cpu_time) = cpu_time(pid) else {
+        let Some(cpu_time) = cpu_time(pid)
+            .ok()
+            .filter(|used| age < NEW_FOR && *used < SHORT_WORK)
+        else {
             return;
         };
-        let is_new = age < NEW_FOR && cpu_time < SHORT_WORK;
-        let _turn = if is_new && qemu::host::is_busy().unwrap_or(false) {
+        let _turn = if qemu::host::is_busy().unwrap_or(false) {
             timeout(limit, self.take_turn(by)).await.ok()
         } else {
             None
@@ -182,12 +184,17 @@ mod tests {
             let mut guests = Self(Vec::new());
             for _ in 0..=Sizing::here().processors {
                 let child = Command::new("sh").args(["-c", script]).spawn().unwrap();
-                let pid = child.id();
                 guests.0.push(child);
-                pace.begin_call("ann".into(), pid, NEW_FOR, Duration::ZERO)
+            }
+            guests.call(pace).await;
+            guests
+        }
+
+        async fn call(&self, pace: &Pace) {
+            for child in &self.0 {
+                pace.begin_call("ann".into(), child.id(), Duration::ZERO, Duration::ZERO)
                     .await;
             }
-            guests
         }
     }
 
@@ -215,9 +222,17 @@ mod tests {
         until_spare_cpus(&pace).await;
 
         let pace = Pace::default();
-        let _busy = Guests::called(&pace, "while :; do :; done").await;
+        let busy = Guests::called(&pace, "while :; do :; done").await;
         sleep(2 * DELIVERY).await;
         assert!(pace.is_crowded());
-        until_spare_cpus(&pace).await;
+
+        // Further calls give a guest no more time.
+        let polled = async {
+            while pace.is_crowded() {
+                sleep(SETTLED).await;
+                busy.call(&pace).await;
+            }
+        };
+        timeout(Duration::from_secs(120), polled).await.unwrap();
     }
 }
