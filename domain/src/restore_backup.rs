@@ -6,7 +6,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use crate::{
     Actor, BuildId, ChildResult, Command, DeleteNode, LeaseId, Life, Logged, LoseUploads, MapState,
     Operation, Proposal, Unconfirmed, Vm, VmSource,
-    apply::{add_node, apply, end_map, fail_operation, revoke, use_stored_points},
+    apply::{
+        add_node, apply, end_map, fail_operation, release_unshared, revoke, use_stored_points,
+    },
     authority::Replacement,
     ids::{NodeId, OperationId},
     kind::ObjectKind,
@@ -139,6 +141,7 @@ impl State {
         self.recover(now, users);
         if users == Users::Revoke {
             self.withdraw_shares();
+            release_unshared(self, now);
         }
 
         let open = self

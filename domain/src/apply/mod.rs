@@ -96,6 +96,7 @@ pub use operation::SHUTDOWN_SESSIONS;
 pub(super) use operation::fail_operation;
 pub use placement::PlacementRequest;
 pub use removal::{dependents_of_image, dependents_of_snapshot};
+pub(super) use resized::release_unshared;
 pub(super) use review::note_lost_steps;
 
 /// Maximum length of a request id.
@@ -271,7 +272,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::CancelMap(c) => map::cancel(state, by, now, &c.map),
         Command::DeleteMap(c) => map::delete(state, by, now, &c.map, c.force),
 
-        Command::Share(c) => share::share(state, by, c),
+        Command::Share(c) => share::share(state, by, now, c),
 
         Command::CreateVolume(c) => volume::create(state, by, now, c),
         Command::ResizeVolume(c) => volume::resize(state, by, c),

@@ -7,7 +7,8 @@ use crate::{
     egress::{Policy, Scope},
     features::RELEASE_0_8,
     ids::SnapshotId,
-    model::{Life, Millis, State, Vm, VmSource},
+    model::{Life, Millis, Snapshot, State, Vm, VmSource},
+    owners::Actor,
     problem::Problem,
     resized::RESIZED_TTL,
     response::Rejection,
@@ -30,6 +31,7 @@ pub(super) fn check_capture(state: &State, vm: &Vm) -> Result<(), Rejection> {
     let fits = template.is_some_and(|template| {
         (template.can_be_resized_ahead()
             || template.can_run_ahead() && state.has_feature(RELEASE_0_8))
+            && has_access(state, &vm.ownership.owner, template)
             && vm.boot == 1
             && vm.spec.disk_bytes == template.spec.disk_bytes
             && vm.spec.attachments == template.spec.attachments
@@ -39,6 +41,21 @@ pub(super) fn check_capture(state: &State, vm: &Vm) -> Result<(), Rejection> {
         return Err(wrong_state(vm, Problem::DiffersFromTemplate));
     }
     Ok(())
+}
+
+fn has_access(state: &State, owner: &str, template: &Snapshot) -> bool {
+    !state.has_feature(RELEASE_0_8) || template.ownership.is_seen_by(&Actor::user(owner))
+}
+
+/// Lets the warm copies and resized snapshots end whose owners may no longer use their templates.
+pub(crate) fn release_unshared(state: &mut State, now: Millis) {
+    let unshared = state.snapshots.managed().filter(|copy| {
+        let template = copy.parent.and_then(|id| state.snapshots.get(&id));
+        copy.template.is_resized
+            && template.is_some_and(|template| !has_access(state, &copy.ownership.owner, template))
+    });
+    let unshared = unshared.map(|copy| copy.id).collect();
+    removal::release_derived(state, now, unshared);
 }
 
 /// Lets the earlier warm copies end that the capture of `vm` replaces. Their fork servers are gone.

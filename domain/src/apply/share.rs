@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::{
     command::{ObjectName, Share},
-    model::{State, Volume},
+    model::{Millis, State, Volume},
     names,
     owners::{Actor, EVERYONE, Owned, Ownership},
     problem::Problem,
@@ -14,7 +14,7 @@ use crate::{
 /// Maximum number of individual owners that an object can be shared with.
 const MAX_SHARED: usize = 64;
 
-pub(super) fn share(state: &mut State, by: &Actor, command: &Share) -> Outcome {
+pub(super) fn share(state: &mut State, by: &Actor, now: Millis, command: &Share) -> Outcome {
     let with = command.with.as_deref();
     let stop = command.stop;
     if let Some(with) = with {
@@ -47,6 +47,7 @@ pub(super) fn share(state: &mut State, by: &Actor, command: &Share) -> Outcome {
             if let Some(snapshot) = state.snapshots.get_mut(&id) {
                 set(Arc::make_mut(snapshot).ownership_mut(), with, stop);
             }
+            super::resized::release_unshared(state, now);
             Ok(Response::Snapshot(id))
         }
         ObjectName::Volume(name) => {

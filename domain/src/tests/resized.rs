@@ -207,3 +207,56 @@ fn a_label_is_a_switch_only_until_all_agents_know_the_field() {
     world.state.features.remove(features::RESIZING_FORKS);
     assert!(world.state.resizes_template(&vm));
 }
+
+#[test]
+fn a_warm_copy_stands_for_its_template_and_ends_with_its_share() {
+    let (mut world, id) = world();
+    world
+        .state
+        .features
+        .insert(features::RELEASE_0_8.to_owned());
+    tag(&mut world);
+    let template_owner = world.by.clone();
+    let share = |stop| Share {
+        object: ObjectName::Snapshot("job".into()),
+        with: Some("bob".into()),
+        stop,
+        is_writable: false,
+    };
+    let fork_of = |world: &mut World, snapshot: SnapshotId, name: &str, resizes_template| {
+        let source = ForkSource::Snapshot {
+            snapshot: snapshot.to_string(),
+            vm: None,
+        };
+        let command = Fork {
+            resizes_template,
+            ..world.fork_command(source, 1, Some(name))
+        };
+        let operation = world.begun(command);
+        world.children(operation, &[(0, "")]);
+        Arc::clone(&world.state.vms[&operation.child(0)])
+    };
+    let capture = |world: &mut World, vm: &str| CreateSnapshot {
+        life: Life::Until(world.now + RESIZED_TTL),
+        ..world.capture_command(vm, None)
+    };
+    world.ok(share(false));
+
+    world.by = Actor::user("bob");
+    fork_of(&mut world, id, "warming", true);
+    let command = capture(&mut world, "warming");
+    let warm = world.begun(command);
+    world.ready(warm);
+    world.delete("warming");
+    let child = fork_of(&mut world, warm.snapshot(), "child", false);
+    assert_eq!(child.spec.network, Network::User { egress: true });
+    world.delete("child");
+    fork_of(&mut world, id, "late", true);
+
+    world.by = template_owner;
+    world.ok(share(true));
+    assert!(!world.state.snapshots.contains_key(&warm.snapshot()));
+    world.by = Actor::user("bob");
+    let command = capture(&mut world, "late");
+    world.refused(command);
+}
