@@ -36,9 +36,14 @@ def test_many_files(box):
     assert box.files.read("/tmp/lot/twice") == "last"
     assert box.files.read("/tmp/lot/large", format="bytes") == large
 
+    def write(*names, data="x"):
+        box.files.write_files([{"path": f"/tmp/{name}", "data": data} for name in names])
+
     with pytest.raises(e2b.InvalidArgumentException, match="/tmp/lot"):
-        box.files.write_files([{"path": f"/tmp/{name}", "data": "x"} for name in ("one", "two", "lot", "never")])
-    assert [box.files.exists(f"/tmp/{name}") for name in ("two", "never")] == [True, False]
+        write("one", r"a\x2db", "lot", *["never"] * 3000, data="x" * 5000)
+    assert [box.files.exists(f"/tmp/{name}") for name in (r"a\x2db", "never")] == [True, False]
+    with pytest.raises(e2b.InvalidArgumentException, match="ambiguous"):
+        write('a"b', "c")
 
 
 def test_entries(box):

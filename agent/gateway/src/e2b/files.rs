@@ -1,6 +1,6 @@
 //! Uploads and downloads. Both are streams of any length.
 
-use std::{io, pin::pin};
+use std::{future::ready, io, pin::pin};
 
 use bytes::Bytes;
 use domain::VmId;
@@ -15,7 +15,7 @@ use multer::{Field, Multipart};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use tokio::io::AsyncRead;
+use tokio::{io::AsyncRead, time::timeout};
 use tokio_util::io::ReaderStream;
 use tonic::Status;
 
@@ -24,6 +24,7 @@ use crate::{
     answer::{self, Answer},
     body::{self, Query, Request, invalid},
     caller::Caller,
+    limits::READ_TIMEOUT,
 };
 
 /// The size of a read in bytes.
@@ -150,7 +151,14 @@ pub async fn upload(
     let content = ReaderStream::with_capacity(body::reader(request)?, READ);
 
     let written = match boundary {
-        Ok(boundary) => upload.write_form(content, boundary).await?,
+        Ok(boundary) => {
+            let mut form = Form::new(content, boundary);
+            let written = upload.write_form(&mut form).await;
+            // A client that is still sending would report a closed connection, and not the failure.
+            let rest = form.feeder.content.try_for_each(|_| ready(Ok(())));
+            let _too_long = timeout(READ_TIMEOUT, rest).await;
+            written?
+        }
         Err(_) => vec![upload.write_file(content).await?],
     };
     Ok(answer::json(StatusCode::OK, &written))
@@ -188,7 +196,11 @@ struct Upload<'a> {
 
 impl Upload<'_> {
     fn path(&self, name_in_form: Option<&str>) -> Result<String, Status> {
-        Ok(self.path.or(name_in_form).ok_or_else(no_path)?.to_owned())
+        match (self.path, name_in_form) {
+            (Some(path), _) => Ok(path.to_owned()),
+            (None, Some(name)) => unescaped(name),
+            (None, None) => Err(no_path()),
+        }
     }
 
     fn request(&self, name_in_form: Option<&str>) -> Result<What, Status> {
@@ -246,8 +258,7 @@ impl Upload<'_> {
     }
 
     /// Writes each part named `file` of a multipart form.
-    async fn write_form(&self, content: Content, boundary: String) -> Result<Vec<Value>, Status> {
-        let mut form = Form::new(content, boundary);
+    async fn write_form(&self, form: &mut Form) -> Result<Vec<Value>, Status> {
         let mut written = Vec::new();
         let mut batch = None;
         while let Some(part) = form.next_file().await? {
@@ -259,7 +270,7 @@ impl Upload<'_> {
             written.push(entry(&call.upload(form.data_of(part)).await?)?);
 
             if self.path.is_none() && call.next().await?.is_some() {
-                written.extend(self.write_rest(&mut form, call).await?);
+                written.extend(self.write_rest(form, call).await?);
                 break;
             }
         }
@@ -291,6 +302,19 @@ impl Upload<'_> {
         });
         answers.await?.iter().map(|answer| entry(answer)).collect()
     }
+}
+
+/// Returns the path that a file name in a form stands for. Clients escape quotes and line breaks with `%`, but not `%` itself.
+fn unescaped(name: &str) -> Result<String, Status> {
+    if ["%22", "%0A", "%0D"]
+        .iter()
+        .any(|escape| name.contains(escape))
+    {
+        return Err(invalid(format_args!(
+            "the name {name:?} is ambiguous in an upload of several files; write this file by itself"
+        )));
+    }
+    Ok(name.replace(r"\\", r"\"))
 }
 
 /// Reads the guest's description of a written file. Clients expect no `metadata` for a file that has none.
