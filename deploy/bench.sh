@@ -25,8 +25,8 @@ Benchmarks of the page, with their minutes on two CPUs:
   images     2   container images that share their base
   hosts     10   forks and moves onto other hosts, beside QEMU's migration
   bucket     5   resumes from an S3 service, and pauses with copies
-  volumes   10   files in a volume, beside the guest's disk, under KVM
-  network    3   a guest's downloads and uploads, under KVM
+  volumes   15   files in a volume, beside virtiofsd, under KVM
+  network    8   a guest's downloads and uploads, beside passt, under KVM
   raft       2   writes, beside etcd
   failover   3   writes while agents fail
   state      2   a cluster with 10,000 VMs

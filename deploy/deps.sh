@@ -30,7 +30,8 @@ Options:
            machine has micromamba, installs actionlint, cargo-deny and SeaweedFS from conda-forge (in .local), and
            Python 3.12 with Harbor, Inspect and LangChain (in .local/frameworks)
   --bench  also download Debian's etcd-server, which `deploy/bench.sh raft` compares with. Unpacks it in
-           .local/etcd instead of installing it, because the package would start a service
+           .local/etcd instead of installing it, because the package would start a service. On Debian 13 with
+           KVM, installs passt and virtiofsd for `network` and `volumes`. Older systems lack passt's vhost-user
   --release
            also install what deploy/release.sh needs: Python's venv, buildah and mmdebstrap
   --macos  also install what `deploy/build-client.sh macos` needs: conda-forge's Rust with the standard library for
@@ -69,6 +70,8 @@ if [ "$with_linters" = 1 ]; then needed+=(flake8:flake8 mypy:mypy shellcheck:she
 if [ "$with_release" = 1 ]; then needed+=(buildah:buildah); fi
 if [ "$with_all_tests" = 1 ] || [ "$with_release" = 1 ]; then needed+=(mmdebstrap:mmdebstrap); fi
 if [ "$with_macos" = 1 ]; then needed+=(jq:jq); fi
+# Without KVM, the emulated host has them.
+if [ "$with_bench" = 1 ] && has_kvm && [ "$(codename)" = trixie ]; then needed+=(passt:passt /usr/libexec/virtiofsd:virtiofsd); fi
 if [ "$with_tests" = 1 ] || [ "$with_release" = 1 ] || [ "$with_macos" = 1 ]; then
     python3 -c 'import ensurepip' 2>/dev/null || needed+=(ensurepip:python3-venv)
 fi

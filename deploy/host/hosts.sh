@@ -17,8 +17,8 @@ make_root() { # NAME
     case "$name" in docker | noble | systemd | older) suite=trixie ;; systemd-sid) suite=sid ;; esac
     [[ $name != systemd* ]] || more=,systemd-sysv,udev,dbus
     [ "$name" != systemd ] || more+=,cloud-init
-    # Python is for `deploy/bench.sh kvm`, whose microsandbox does not start without certificates.
-    [ "$name" != trixie ] || more=,python3,ca-certificates,nfs-kernel-server,btrfs-progs
+    # The benchmarks need Python, and compare with passt and virtiofsd. microsandbox does not start without certificates.
+    [ "$name" != trixie ] || more=,python3,ca-certificates,passt,virtiofsd,nfs-kernel-server,btrfs-progs
     [ "$name" != docker ] || more=,apparmor,curl,docker.io,docker-cli,docker-compose
     [ "$name" != noble ] || more=,xfsprogs
     stamp=$({ declare -f make_root make_disk && cat "$repo"/deploy/host/{init,initrd-init,run,service}; } | sha256sum)

@@ -92,9 +92,9 @@ add_ours() { # ROOT
     ln -sf /lib/systemd/system/ssh.socket "$units/sockets.target.wants/"
 
     # The initrd has already loaded these modules, but modprobe must find them, too. systemd loads autofs4, and
-    # fpguest loads fuse for the first volume.
+    # fpguest loads fuse for the first volume. The benchmark of volumes compares them with virtiofs.
     version=$(basename "$work"/kernel/lib/modules/*)
-    for module in $modules autofs4 fuse $(layer_module_files | xargs -r basename -s .ko); do
+    for module in $modules autofs4 fuse virtiofs $(layer_module_files | xargs -r basename -s .ko); do
         file=$(module_file "$module")
         [ -z "$file" ] || install -D -m 644 "$file" "$root/lib/modules/$version/${file#*"/lib/modules/$version/"}"
     done

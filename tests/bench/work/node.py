@@ -23,9 +23,13 @@ def timed(work: Callable[..., object], *arguments: object) -> float:
     return time.monotonic() - begun
 
 
+def image_settings(image: Path) -> dict[str, str]:
+    return dict(re.findall(r'(\w+)="(.*)"', (image / "image.env").read_text()))
+
+
 def import_command(image: Path) -> list[str]:
     """Returns the arguments of `fpagent` that import a folder of deploy/build-image.sh."""
-    settings = dict(re.findall(r'(\w+)="(.*)"', (image / "image.env").read_text()))
+    settings = image_settings(image)
     files = (f"--kernel={image}/vmlinuz", f"--initrd={image}/initrd", f"--disk={image}/disk.qcow2")
     lines = (f"--cmdline={settings['CMDLINE']}", f"--ready-line={settings['READY_LINE']}")
     return ["image", "import", image.name, *files, *lines, "--boot-timeout=10m"]

@@ -1,20 +1,26 @@
-"""The same work in a volume and on the guest's own disk."""
+"""The same work in a volume and in a directory that virtiofsd shares. The guests' kernel has no 9p."""
 
 import io
 import random
 import statistics
 import tarfile
 import tempfile
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from page.figures import report
 
 from .node import Node
+from .plain import booted, serving
 
 ROUNDS = 3
 LARGE_MIB = 128
 FILES, FILES_PER_FOLDER, MAX_FILE_BYTES = 1_000, 100, 8192
-DISK, VOLUME = "/var/tmp", "/volume"
+MEMORY = "1G"
+VOLUME = "/volume"
+
+Shell = Callable[[str], str]
 
 STEPS = {
     f"Write {LARGE_MIB} MiB and sync": f"dd if=/dev/zero of=large bs=1M count={LARGE_MIB} conv=fsync status=none",
@@ -35,34 +41,51 @@ def pack_small_files(path: Path) -> None:
             archive.addfile(entry, io.BytesIO(numbers.randbytes(entry.size)))
 
 
-def seconds(node: Node, folder: str, command: str) -> float:
+def seconds(shell: Shell, command: str) -> float:
     """Times a command in the guest. Its cache has nothing but the programs and the archive."""
     prepare = "sync; echo 3 >/proc/sys/vm/drop_caches; cat /root/small.tar /bin/dd /bin/tar /bin/rm >/dev/null"
-    begun, ended = node.shell("guest", f"{prepare}; cd {folder}; date +%s.%N; {command}; date +%s.%N").split()
+    begun, ended = shell(f"{prepare}; cd {VOLUME}; date +%s.%N; {command}; date +%s.%N").split()
     return float(ended) - float(begun)
 
 
-def compare(node: Node) -> None:
-    samples: dict[tuple[str, str], list[float]] = {}
-    for folder in [DISK, VOLUME] * ROUNDS:
+def measure(shell: Shell) -> dict[str, float]:
+    samples: dict[str, list[float]] = {name: [] for name in STEPS}
+    for _ in range(ROUNDS):
         for name, command in STEPS.items():
-            samples.setdefault((name, folder), []).append(seconds(node, folder, command))
-        node.shell("guest", f"cd {folder}; rm large")
+            samples[name].append(seconds(shell, command))
+        shell(f"rm {VOLUME}/large")
+    return {name: statistics.median(times) for name, times in samples.items()}
 
-    for name in STEPS:
-        disk, volume = (statistics.median(samples[name, folder]) for folder in (DISK, VOLUME))
-        report(name, volume, "s", disk, "the guest's disk")
+
+def in_volume(node: Node, image: Path, archive: Path) -> dict[str, float]:
+    node.call("volume", "create", "bench", "--size", "1G")
+    try:
+        node.boot("guest", image, MEMORY, options=["--volume", f"{VOLUME}=bench"])
+        node.call("cp", str(archive), "guest:/root/small.tar")
+        return measure(partial(node.shell, "guest"))
+    finally:
+        # Ends the volume's server, which would outlive the agent.
+        node.call("volume", "rm", "--force", "bench")
+        node.remove_vms()
+
+
+def in_virtiofs(image: Path, archive: Path) -> dict[str, float]:
+    """Shares the archive's folder. By default, virtiofsd has close-to-open consistency, as a volume has."""
+    socket = archive.with_name("socket")
+    server = ["/usr/libexec/virtiofsd", f"--socket-path={socket}", f"--shared-dir={archive.parent}", "--log-level=off"]
+    device = ["-chardev", f"socket,id=files,path={socket}", "-device", "vhost-user-fs-device,chardev=files,tag=files"]
+    with serving(socket, *server), booted(image, MEMORY, device) as guest:
+        guest.shell(f"mkdir {VOLUME}; mount -t virtiofs files {VOLUME}; cp {VOLUME}/small.tar /root")
+        return measure(guest.shell)
 
 
 def files(node: Node, images: Path) -> None:
-    with tempfile.TemporaryDirectory() as folder:
+    # On the file system that has the volume.
+    with tempfile.TemporaryDirectory(dir=node.data.parent) as folder:
         archive = Path(folder) / "small.tar"
         pack_small_files(archive)
-        node.call("volume", "create", "bench", "--size", "1G")
-        try:
-            node.boot("guest", images / "debian", "1G", options=["--volume", f"{VOLUME}=bench"])
-            node.call("cp", str(archive), "guest:/root/small.tar")
-            compare(node)
-        finally:
-            # Ends the volume's server, which would outlive the agent.
-            node.call("volume", "rm", "--force", "bench")
+        ours = in_volume(node, images / "debian", archive)
+        theirs = in_virtiofs(images / "debian", archive)
+
+    for name in STEPS:
+        report(name, ours[name], "s", theirs[name], "virtiofsd")
