@@ -254,7 +254,8 @@ impl Base<'_> {
                 self.host.engine.clone(),
                 self.cancel.clone(),
                 self.tasks.clone(),
-            ),
+            )
+            .with_variable("GLIBC_TUNABLES", egress_proxy::ALLOCATION),
             uid: User::EgressProxy.id(self.options),
             settings,
             resolv_conf: self.options.resolv_conf.clone(),

@@ -15,6 +15,10 @@ use super::supervisor::{HelperProcess, is_absence, line};
 
 /// The proxy's subcommand.
 pub const NAME: &str = "egress-proxy";
+/// The proxy's `GLIBC_TUNABLES`. With a fixed threshold, each large buffer of a connection is a mapping of its own, and
+/// takes memory only as far as it is used. glibc would otherwise raise the threshold, and clear the buffers.
+pub const ALLOCATION: &str =
+    "glibc.malloc.mmap_threshold=131072:glibc.malloc.trim_threshold=1048576";
 /// How long the proxy may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(10);
 

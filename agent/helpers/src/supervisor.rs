@@ -32,6 +32,7 @@ pub struct HelperProcess {
     name: String,
     limits: Limits,
     nice: i32,
+    env: Vec<(&'static str, OsString)>,
     engine: Arc<Engine>,
     cancel: CancellationToken,
     tasks: TaskTracker,
@@ -51,6 +52,7 @@ impl HelperProcess {
             name: name.to_owned(),
             limits: Limits::default(),
             nice: 0,
+            env: Vec::new(),
             engine,
             cancel,
             tasks,
@@ -63,6 +65,12 @@ impl HelperProcess {
             nice: os::priority::own_nice(),
             ..self
         }
+    }
+
+    /// Gives the helper an environment variable.
+    pub fn with_variable(mut self, name: &'static str, value: &str) -> Self {
+        self.env.push((name, value.into()));
+        self
     }
 
     /// Describes one of several helpers of this kind.
@@ -121,6 +129,7 @@ impl HelperProcess {
             // The helper inherits the agent's OOM score, so that the kernel kills it no earlier than the agent.
             oom_score: None,
             nice: self.nice,
+            env: self.env.clone(),
             group: procs.transpose()?,
             ..Spawn::new("/proc/self/exe", &[], log)
         })?;

@@ -19,6 +19,8 @@ from .node import kibibytes
 VMS, DESCRIPTORS = 1000, resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 CONNECTIONS = min(10, DESCRIPTORS // VMS // 2)
 """For each VM. The proxy gives half of its descriptors to the first connections."""
+ALLOCATION = "glibc.malloc.mmap_threshold=131072:glibc.malloc.trim_threshold=1048576"
+"""As the agent sets it."""
 IDLE = 7003
 SYN, ACK = 0x02, 0x10
 
@@ -46,7 +48,7 @@ def memory(program: Path, folder: Path) -> None:
     (folder / "run").mkdir()
     control = socket.create_server(str(folder / "control"), family=socket.AF_UNIX)
     command = ["sh", "-c", 'exec "$0" egress-proxy --user=65534 --qemu-group=0 3<&0', str(program)]
-    proxy = subprocess.Popen(command, stdin=control.fileno(), cwd=folder)
+    proxy = subprocess.Popen(command, stdin=control.fileno(), cwd=folder, env={"GLIBC_TUNABLES": ALLOCATION})
     processes = [subprocess.Popen(["sleep", "600"]) for _ in range(VMS)]
     agent = socket.socket(socket.AF_UNIX)
 

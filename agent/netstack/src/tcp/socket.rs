@@ -7,7 +7,7 @@ use smoltcp::{
     phy::{Checksum, Device, DeviceCapabilities, Medium, RxToken, TxToken},
     socket::tcp,
     time::Instant,
-    wire::{HardwareAddress, IpCidr},
+    wire::{HardwareAddress, IpCidr, IpProtocol, Ipv4Packet, TcpPacket},
 };
 
 use super::segment::Ends;
@@ -18,12 +18,15 @@ use crate::output::Output;
 const SEGMENTS_PER_WINDOW: usize = 4;
 /// Bytes of the IP and TCP headers.
 const HEADERS: usize = 40;
+/// Limit for packets. The card has no offloads, so Linux sends each one from contiguous memory, for which it cannot
+/// wait. A fragmented guest often has no block of more than 32 KiB.
+const MAX_MTU: usize = 30 << 10;
 
 /// The sizes of a socket's buffers, which cannot change later.
 #[derive(Debug, Clone, Copy)]
 pub struct Buffers {
-    /// Must be below 64 KiB. smoltcp rounds a scaled window down, and so takes back bytes that it has offered. If a FIN
-    /// comes with those bytes, it accepts the FIN and loses them.
+    /// From 64 KiB on, must be one less than a power of two. smoltcp scales the window of its SYN, too, and would
+    /// otherwise accept more than fits.
     pub from_guest: usize,
     pub to_guest: usize,
 }
@@ -50,7 +53,7 @@ impl Socket {
         socket.listen(ends.server.port()).ok()?;
 
         let guest = *ends.guest.ip();
-        let mtu = buffers.from_guest / SEGMENTS_PER_WINDOW + HEADERS;
+        let mtu = MAX_MTU.min(buffers.from_guest / SEGMENTS_PER_WINDOW + HEADERS);
         let mut config = Config::new(HardwareAddress::Ip);
         config.random_seed = seed;
         let mut interface =
@@ -162,7 +165,7 @@ impl Device for Port<'_> {
         capabilities.medium = Medium::Ip;
         capabilities.max_transmission_unit = self.mtu;
         capabilities.checksum.ipv4 = Checksum::Tx;
-        capabilities.checksum.tcp = Checksum::Tx;
+        capabilities.checksum.tcp = Checksum::None;
         capabilities
     }
 }
@@ -175,6 +178,23 @@ impl RxToken for Incoming<'_> {
 
 impl TxToken for Outgoing<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, write: F) -> R {
-        write(self.output.packet(self.guest, length))
+        let packet = self.output.packet(self.guest, length);
+        let result = write(packet);
+        complete(Ipv4Packet::new_unchecked(packet));
+        result
+    }
+}
+
+/// Corrects the window of a packet from smoltcp, and adds the checksum of TCP.
+///
+/// smoltcp rounds a scaled window down, and so takes back bytes that it has offered. If a FIN comes with those bytes,
+/// it accepts the FIN and loses them. The guest is therefore offered one unit less.
+fn complete(mut packet: Ipv4Packet<&mut [u8]>) {
+    let from = packet.src_addr().into();
+    let to = packet.dst_addr().into();
+    if packet.next_header() == IpProtocol::Tcp {
+        let mut segment = TcpPacket::new_unchecked(packet.payload_mut());
+        segment.set_window_len(segment.window_len().saturating_sub(1));
+        segment.fill_checksum(&from, &to);
     }
 }

@@ -28,9 +28,10 @@ struct Tier {
     buffers: Buffers,
 }
 
-/// A connection gets the largest buffers that are left. 2,048 connections have 64 MiB together.
-const TIERS: [Tier; 3] = [
-    tier(64, (64 << 10) - 1, 128 << 10),
+/// A connection gets the largest buffers that are left. 2,048 connections have 73 MiB together.
+const TIERS: [Tier; 4] = [
+    tier(8, (1 << 20) - 1, 256 << 10),
+    tier(56, (64 << 10) - 1, 128 << 10),
     tier(448, 32 << 10, 32 << 10),
     tier(usize::MAX, 8 << 10, 8 << 10),
 ];

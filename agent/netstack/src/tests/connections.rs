@@ -13,10 +13,10 @@ use smoltcp::{
     phy::{Device, DeviceCapabilities, RxToken, TxToken},
     socket::tcp::{Socket, SocketBuffer, State},
     time::Instant,
-    wire::IpCidr,
+    wire::{IpCidr, IpProtocol, TcpPacket},
 };
 
-use super::wire::{CLIENT, Frame, MAC, MAX_CONNECTIONS, SERVER, Wire, arp_request};
+use super::wire::{CLIENT, Frame, MAC, MAX_CONNECTIONS, SERVER, Wire, arp_request, from_guest};
 use crate::{
     Event, Stack, TcpStream,
     addresses::{GATEWAY, GUEST},
@@ -374,7 +374,7 @@ proptest! {
         up in 0..300_000_usize,
         down in 0..300_000_usize,
         faults in prop::collection::vec(0..20_u8, 0..400),
-        mtu in prop::sample::select(&[1500, 16_384]),
+        mtu in prop::sample::select(&[1500, 16_384, 30_720]),
     ) {
         let content: Vec<u8> = (0..up.max(down)).map(|index| (index % 251) as u8).collect();
         let (mut world, client, stream) = World::connected_with_mtu(mtu);
@@ -414,9 +414,44 @@ proptest! {
 
 #[test]
 fn segments_are_as_long_as_the_guest_allows() {
-    for (mtu, longest) in [(1500, 1514), (16_384, 16_398), (65_000, 16_437)] {
+    for (mtu, longest) in [(1500, 1514), (16_384, 16_398), (65_000, 30_734)] {
         let (world, _client, stream) = World::connected_with_mtu(mtu);
         assert!(stream.poll_write(&mut context(), &[7; 50_000]).is_ready());
         assert_eq!(world.wire.take().iter().map(Vec::len).max(), Some(longest));
     }
+}
+
+#[test]
+fn a_fin_at_the_edge_of_a_scaled_window_loses_no_bytes() {
+    const SCALE: usize = 4;
+    let (mut world, client, stream) = World::connected_with_mtu(30_720);
+    world.socket(client).send_slice(b"first").unwrap();
+    world.step();
+    let answer = world.wire.take().remove(0);
+    let answer = TcpPacket::new_checked(&answer[34..]).unwrap();
+    let offered = usize::from(answer.window_len()) << SCALE;
+    assert!(offered > 64 << 10);
+
+    // With 11 further bytes, the stack has a multiple of its window's unit, and so rounds the rest down the most.
+    let content = vec![7; offered];
+    let mut sent = 0;
+    for piece in std::iter::once(&content[..11]).chain(content[11..].chunks(30_000)) {
+        let mut segment = TcpPacket::new_unchecked([&[0; 20], piece].concat());
+        segment.set_src_port(CLIENT.port());
+        segment.set_dst_port(SERVER.port());
+        segment.set_header_len(20);
+        segment.set_seq_number(answer.ack_number() + sent);
+        segment.set_ack_number(answer.seq_number());
+        segment.set_ack(true);
+        sent += piece.len();
+        segment.set_fin(sent == offered);
+
+        world.wire.send(&from_guest(|output| {
+            output.ip(GUEST, *SERVER.ip(), IpProtocol::Tcp, &segment.into_inner());
+        }));
+        world.wire.take();
+    }
+
+    let (bytes, end) = read(&stream);
+    assert_eq!((bytes.len(), end), (5 + offered, Poll::Ready(Ok(()))));
 }

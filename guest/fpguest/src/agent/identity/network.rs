@@ -24,8 +24,8 @@ pub(super) const CARD_TIMEOUT: Duration = Duration::from_secs(10);
 const HOST_SEARCH: &str = "# From the host:\nsearch ";
 
 /// The MTU towards the gateway. The host ends all TCP connections, so no other network sees these packets, and most of a
-/// packet's cost does not depend on its size.
-const MTU: u16 = 16_384;
+/// packet's cost does not depend on its size. A longer packet would need more than 32 KiB of contiguous memory.
+const MTU: u16 = 30_720;
 
 /// Pause between two checks for a network card.
 const CARD_PAUSE: Duration = Duration::from_millis(20);
