@@ -42,8 +42,9 @@ def test_many_files(box):
     with pytest.raises(e2b.InvalidArgumentException, match="/tmp/lot"):
         write("one", r"a\x2db", "lot", *["never"] * 3000, data="x" * 5000)
     assert [box.files.exists(f"/tmp/{name}") for name in (r"a\x2db", "never")] == [True, False]
-    with pytest.raises(e2b.InvalidArgumentException, match="ambiguous"):
-        write('a"b', "c")
+    for name in 'a"b', "a\tb":
+        with pytest.raises(e2b.InvalidArgumentException, match="ambiguous"):
+            write(name, "c")
 
 
 def test_entries(box):

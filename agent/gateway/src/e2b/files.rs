@@ -304,12 +304,10 @@ impl Upload<'_> {
     }
 }
 
-/// Returns the path that a file name in a form stands for. Clients escape quotes and line breaks with `%`, but not `%` itself.
+/// Returns the path that a file name in a form stands for. Clients escape quotes and control characters with `%`, but not `%` itself.
 fn unescaped(name: &str) -> Result<String, Status> {
-    if ["%22", "%0A", "%0D"]
-        .iter()
-        .any(|escape| name.contains(escape))
-    {
+    let mut escapes = (0..b' ').chain(*b"\"").map(|byte| format!("%{byte:02X}"));
+    if escapes.any(|escape| name.contains(&escape)) {
         return Err(invalid(format_args!(
             "the name {name:?} is ambiguous in an upload of several files; write this file by itself"
         )));
