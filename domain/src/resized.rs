@@ -116,6 +116,9 @@ impl State {
         owner: &str,
         places: &[NodeId],
     ) -> Option<SnapshotId> {
+        self.snapshots
+            .get(&template)
+            .filter(|one| one.can_run_ahead())?;
         let node = *places
             .first()
             .filter(|first| places.iter().all(|node| node == *first))?;
@@ -134,7 +137,10 @@ impl State {
 
     /// True if an owner who has forked `template` at `size` should get a resized snapshot.
     pub fn wants_resized(&self, template: &Snapshot, owner: &str, size: Size) -> bool {
-        if size == template.spec.size() || !template.can_be_resized_ahead() {
+        if size == template.spec.size()
+            || !template.can_be_resized_ahead()
+            || !self.may_keep_copy(template, owner)
+        {
             return false;
         }
 
@@ -147,6 +153,11 @@ impl State {
                 .iter()
                 .all(|one| one.spec.size() != size || one.is_lost())
             && self.has_headroom(template, owner, size)
+    }
+
+    /// False if `owner` reaches `template` only as an administrator, or no longer.
+    pub(crate) fn may_keep_copy(&self, template: &Snapshot, owner: &str) -> bool {
+        !self.has_feature(RELEASE_0_8) || template.ownership.is_seen_by(&crate::Actor::user(owner))
     }
 
     fn has_headroom(&self, template: &Snapshot, owner: &str, size: Size) -> bool {

@@ -7,8 +7,7 @@ use crate::{
     egress::{Policy, Scope},
     features::RELEASE_0_8,
     ids::SnapshotId,
-    model::{Life, Millis, Snapshot, State, Vm, VmSource},
-    owners::Actor,
+    model::{Life, Millis, State, Vm, VmSource},
     problem::Problem,
     resized::RESIZED_TTL,
     response::Rejection,
@@ -31,7 +30,7 @@ pub(super) fn check_capture(state: &State, vm: &Vm) -> Result<(), Rejection> {
     let fits = template.is_some_and(|template| {
         (template.can_be_resized_ahead()
             || template.can_run_ahead() && state.has_feature(RELEASE_0_8))
-            && has_access(state, &vm.ownership.owner, template)
+            && state.may_keep_copy(template, &vm.ownership.owner)
             && vm.boot == 1
             && vm.spec.disk_bytes == template.spec.disk_bytes
             && vm.spec.attachments == template.spec.attachments
@@ -43,16 +42,13 @@ pub(super) fn check_capture(state: &State, vm: &Vm) -> Result<(), Rejection> {
     Ok(())
 }
 
-fn has_access(state: &State, owner: &str, template: &Snapshot) -> bool {
-    !state.has_feature(RELEASE_0_8) || template.ownership.is_seen_by(&Actor::user(owner))
-}
-
 /// Lets the warm copies and resized snapshots end whose owners may no longer use their templates.
 pub(crate) fn release_unshared(state: &mut State, now: Millis) {
     let unshared = state.snapshots.managed().filter(|copy| {
         let template = copy.parent.and_then(|id| state.snapshots.get(&id));
         copy.template.is_resized
-            && template.is_some_and(|template| !has_access(state, &copy.ownership.owner, template))
+            && template
+                .is_some_and(|template| !state.may_keep_copy(template, &copy.ownership.owner))
     });
     let unshared = unshared.map(|copy| copy.id).collect();
     removal::release_derived(state, now, unshared);
