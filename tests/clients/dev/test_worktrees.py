@@ -132,6 +132,8 @@ def test_a_machine_gets_nothing_of_other_worktrees_and_nothing_that_git_ignores(
     tree.sh("echo secret >.env; echo uncommitted >index.html")
     assert tree.dev("cat /migrated; [ ! -e .env -a ! -e .git -a ! -e nested ]") == "uncommitted\n"
     assert other.dev("cat /migrated") == "one\n"
+    tree.sh("echo edited >index.html")
+    assert tree.dev("cat /migrated") == tree.dev("cat /migrated") == "uncommitted\nedited\n"
 
     # A later commit continues from the start of an earlier one.
     other.fp("dev", "--rm")

@@ -148,7 +148,8 @@ impl<'a> Machine<'a> {
                 ran = &mut running => (ran, timeout(ANSWER_TIMEOUT, asking).await == Ok(true)),
             }
         };
-        if is_clean {
+        // Only a look tells the guest that `refresh` has succeeded.
+        if is_clean && self.refreshed.is_none() {
             return ran;
         }
         match (ran, self.finish().await) {
