@@ -359,7 +359,9 @@ def test_an_undo_between_two_execs_leaves_the_worktree_alone(tree):
 
     # Work after the undo comes back, even if its files are old.
     execute("touch later; mv dir moved")
-    assert tree.dev("[ ! -e draft ]; cat index.html") == "two\n"
+    tree.dev("true", code=1)
+    assert "draft that has never come back" in tree.errors and tree.sh("git status --short") == ""
+    assert tree.fp("dev", "--ours", "--", "sh", "-ec", "[ ! -e draft ]; cat index.html") == "two\n"
     assert tree.sh("git status --short") == " D dir/a\n?? later\n?? moved/\n"
 
     # So does a step that has never come back, after a redo.
@@ -369,6 +371,16 @@ def test_an_undo_between_two_execs_leaves_the_worktree_alone(tree):
     tree.fp("undo", ".", "--redo")
     tree.dev("true")
     assert (tree / "second").exists()
+
+    # Only the user can know that an old version is work.
+    tree.sh("echo '*.csv' >>.gitignore")
+    tree.dev("echo results >r.csv")
+    tree.dev("echo later >>text")
+    tree.fp("undo", ".")
+    tree.sh("sed -i /csv/d .gitignore")
+    tree.dev("true", code=1)
+    tree.fp("dev", "--theirs")
+    assert tree.sh("cat r.csv") == "results\n"
 
 
 def test_a_missing_file_gets_an_example(tree):

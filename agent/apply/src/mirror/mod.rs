@@ -8,7 +8,8 @@
 //!
 //! An undo of the VM returns to the end of a command, when its changes had not come back yet. They would come a second time,
 //! even if the user has deleted them since. So the worktree remembers which changes have returned from which base. Between two
-//! `exec` commands there is no sync, so an undo can also restore versions that it has never seen. It knows those by their times.
+//! `exec` commands there is no sync, so an undo can also restore versions that it has never seen. It knows those by their times,
+//! and lets the user decide: they may be drafts that a later command has replaced, or the only copy of some work.
 
 mod link;
 mod overtaken;
@@ -17,7 +18,7 @@ mod worktree;
 use std::{collections::BTreeSet, os::unix::ffi::OsStrExt as _, time::SystemTime};
 
 use client::failure::Failure;
-use proto::v1::{ApplyOptions, ApplyResponse};
+use proto::v1::{ApplyOptions, ApplyResponse, OnConflict};
 use tree::{
     IgnoreFiles, Kind, Node, Reply, Request, git,
     mirror::{self, Base, Listing, MirrorRequest, Revision, Status, Synced, Update, Verdicts},
@@ -104,7 +105,19 @@ impl<'a> Mirror<'a> {
                     .is_some_and(|time| *time <= settled_until);
             if returned.get(path).is_some_and(|old| old.is_like(node)) || is_own && !node.exists() {
                 update.entries.push(accepted(path, *node, false));
-            } else if is_outdated {
+            } else if is_outdated
+                && options.on_conflict() == OnConflict::Unspecified
+                && node.exists()
+            {
+                return Err(Failure::refused(
+                    format!(
+                        "an undo has restored a version of {} that has never come back",
+                        names::show(path)
+                    ),
+                    "run `fpagent dev` with --theirs to bring such files back, or with --ours to discard them",
+                ));
+            } else if is_outdated && (options.on_conflict() == OnConflict::Target || !node.exists())
+            {
                 // An apply may have left a new link out, and the guest then keeps it.
                 let is_new_link = node.kind == Kind::Link && !self.base.contains_key(path);
                 update

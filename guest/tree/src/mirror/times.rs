@@ -20,6 +20,8 @@ const SECOND: Nanos = 1_000_000_000;
 pub struct Times {
     /// When each path was last changed, moved or deleted. The time of a directory also holds for all below it.
     paths: BTreeMap<Vec<u8>, Nanos>,
+    /// The times in the last status. They hold until the next change, in case the client asks again.
+    reported: BTreeMap<Vec<u8>, Nanos>,
     latest: Nanos,
     /// All changes are later than this, even if the clock was set back.
     floor: Nanos,
@@ -45,14 +47,18 @@ impl Times {
     /// Must be called if events were missed.
     pub fn assume_all_changed(&mut self) {
         self.floor = self.floor.max(now());
+        self.reported.clear();
     }
 
     /// Adds the times to a `status` that has its changes.
     pub fn report(&mut self, status: &mut Status) {
         for path in status.changes.keys() {
-            let times =
+            let noted =
                 names::with_ancestors(path).filter_map(|part| self.paths.get(part).copied());
-            let time = times.fold(self.floor.saturating_add(1), Nanos::max);
+            let time = match (noted.max(), self.reported.get(path)) {
+                (noted, Some(&reported)) if noted <= Some(reported) => reported,
+                (noted, _) => noted.unwrap_or(0).max(self.floor.saturating_add(1)),
+            };
             status.times.insert(path.clone(), time);
             self.latest = self.latest.max(time);
         }
@@ -63,6 +69,7 @@ impl Times {
         if status.unknown.is_empty() {
             self.floor = self.floor.max(self.latest);
             self.paths.clear();
+            self.reported.clone_from(&status.times);
         }
     }
 }
