@@ -291,6 +291,15 @@ def test_a_build_is_never_stale_and_shares_no_private_file(tree):
     assert "git submodule update --init" in other.errors
 
 
+def test_what_a_build_does_to_the_worktrees_files_is_not_undone_in_silence(tree):
+    (tree / "Dockerfile").write_text(DOCKERFILE + "RUN chmod +x start && echo built >>text\n")
+    (tree / "start").write_text("#!/bin/sh\necho started\n")
+    tree.dev("./start", code=1)
+    assert "chmod +x start" in tree.errors
+    tree.sh("chmod +x start")
+    assert tree.dev("./start") == "started\n" and "1 of your files, such as text" in tree.errors
+
+
 def test_theirs_says_what_it_discards(tree):
     running = tree.pausing("sed -i s/5/guest/ text; rm index.html; echo also >also")
     tree.sh("sed -i s/5/local/ text; echo local >index.html")

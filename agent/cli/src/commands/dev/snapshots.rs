@@ -332,6 +332,7 @@ async fn build_cold<'a>(
     let link = link(dev, &machine)?;
     start_mirror(&link, Some(&notes.directory)).await?;
     let mut mirror = Mirror::look(link.clone(), &dev.worktree, None).await?;
+    check_built_files(dev, &mirror.status.changes, files)?;
     check_sent(
         mirror
             .adopt(files, serde_json::to_vec(&notes).map_err(refused)?)
@@ -340,6 +341,40 @@ async fn build_cold<'a>(
     // The server now reads its events, so that no fork has to.
     Mirror::look(link, &dev.worktree, None).await?;
     Ok(machine)
+}
+
+/// Commands see the worktree's `files`, so the first sync takes back what the build has done to them. Names these files, and refuses
+/// if a script would no longer start.
+fn check_built_files(dev: &Dev<'_>, built: &Listing, files: &Listing) -> Result<(), Failure> {
+    let mut changed = Vec::new();
+    for (path, own) in files {
+        let Some(built) = built.get(path).filter(|built| !built.is_like(own)) else {
+            continue;
+        };
+        let name = tree::names::show(path);
+        let is_script = || {
+            let content = fs::read(dev.worktree.root.join(OsStr::from_bytes(path)));
+            content.is_ok_and(|content| content.starts_with(b"#!"))
+        };
+        if built.mode & !own.mode & 0o100 != 0 && is_script() {
+            return Err(Failure::refused(
+                format!(
+                    "the build makes {name} executable, but the machine gets your version, which is not"
+                ),
+                &format!("run `chmod +x {name}` here"),
+            ));
+        }
+        changed.push(name);
+    }
+
+    if let Some(first) = changed.first() {
+        eprintln!(
+            "==> the build has changed {} of your files, such as {}. The machine gets your versions instead",
+            changed.len(),
+            printable(first)
+        );
+    }
+    Ok(())
 }
 
 /// Gives a fork of the cold snapshot the worktree's files, and starts its servers.
