@@ -5,7 +5,7 @@ import shlex
 import signal
 
 import httpx
-from conftest import DOCKERFILE, OPTIONS
+from conftest import DOCKERFILE, IMAGES, OPTIONS
 
 from support import REPOSITORY, data, until
 
@@ -350,6 +350,22 @@ def test_hard_links_and_mounts_hide_no_write(tree):
     assert "out: a mount cannot be synced" in tree.errors
     tree.fp("exec", ".", "--", "umount", "/app/out")
     assert tree.dev("cat out/a") == tree.sh("cat out/a") == "kept\n"
+
+
+def test_a_write_to_an_open_mapping_comes_back_before_a_deletion(tree):
+    (tree / "Dockerfile").write_text(f"FROM docker-archive:{IMAGES}/python.tar\nWORKDIR /app\n")
+    (tree / "mapped").write_text("aaaa")
+    (tree / "server.py").write_text("""import mmap, time
+with open("mapped", "r+b") as file:
+    data = mmap.mmap(file.fileno(), 4)
+    open("/go").read()
+    data[:] = b"bbbb"
+    open("/go", "w").close()
+    time.sleep(600)""")
+    tree.dev("mkfifo /go; python3 server.py >/dev/null 2>&1 &")
+    tree.dev("echo >/go; cat /go")
+    tree.fp("dev", "--rm")
+    assert tree.sh("cat mapped") == "bbbb"
 
 
 def test_an_undo_between_two_execs_leaves_the_worktree_alone(tree):

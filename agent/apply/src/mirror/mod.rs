@@ -422,6 +422,13 @@ pub async fn notes(link: &Link, worktree: &Worktree) -> Result<Vec<u8>, Failure>
     Ok(status(link, worktree, None).await?.notes)
 }
 
+/// Makes the guest examine all files, so that the next look also finds writes without an event, such as those to an open mapping.
+pub async fn examine_all(link: &Link) {
+    let _the_look_reports_it = link
+        .ask(&Request::Mirror(MirrorRequest::ConfirmClean))
+        .await;
+}
+
 /// Waits for the end of the command with this [id](mirror::COMMAND_ID). Returns true if it is sure that nothing has to come back.
 pub async fn is_clean_after(link: &Link, id: u128) -> bool {
     let request = Request::Mirror(MirrorRequest::ConfirmCleanAfter(id));

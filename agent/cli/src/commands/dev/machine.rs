@@ -11,7 +11,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use apply::mirror::{Link, Mirror, Writer, is_clean_after};
+use apply::mirror::{Link, Mirror, Writer, examine_all, is_clean_after};
 use client::{
     ask, change,
     failure::{Failure, FailureKind},
@@ -177,6 +177,7 @@ impl<'a> Machine<'a> {
         let vm = self.link.vm.clone();
         let unreadable =
             format!("`fpagent vm rm --force {vm}` deletes it with all that has not come back");
+        examine_all(&self.link).await;
         let mirror = self
             .look()
             .await
@@ -261,6 +262,7 @@ impl<'a> Machine<'a> {
         let warm = snapshots::warm(self.dev, files, Purpose::Worktree, renewal).await?;
         if is_replaced {
             // A build takes a while.
+            examine_all(&self.link).await;
             let mirror = self.look().await?;
             self.bring_back(mirror).await?;
             *files = self.dev.worktree.list().await?;
