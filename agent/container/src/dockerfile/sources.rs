@@ -18,7 +18,7 @@ const SETUP_COMMANDS: &str = "addgroup adduser apk apt apt-get chgrp chmod chown
 pub struct LocalSource {
     /// Relative to the build's folder. Empty for that folder itself.
     pub path: String,
-    /// Where the result has its copy. `None` if only another stage or a mount gets it.
+    /// Where the result has its copy. `None` if only another stage or a mount gets it, or if it is unpacked.
     pub destination: Option<String>,
     /// `--parents`
     pub keeps_parents: bool,
@@ -102,11 +102,9 @@ impl Survey {
             Action::Copy(transfer) => {
                 for source in &transfer.sources {
                     if let TransferSource::Path(path) = source {
-                        self.add(
-                            path,
-                            Some(transfer.destination.clone()),
-                            transfer.keeps_parents,
-                        );
+                        let is_unpacked = transfer.is_add && is_archive(path);
+                        let destination = (!is_unpacked).then(|| transfer.destination.clone());
+                        self.add(path, destination, transfer.keeps_parents);
                     }
                 }
             }
@@ -137,6 +135,11 @@ impl Survey {
             is_read: false,
         });
     }
+}
+
+fn is_archive(path: &str) -> bool {
+    let mut extensions = path.split('.').skip(1);
+    extensions.any(|one| ["tar", "tbz", "tbz2", "tgz", "txz", "tzst"].contains(&one))
 }
 
 /// False only for a shell command that consists of [`SETUP_COMMANDS`].

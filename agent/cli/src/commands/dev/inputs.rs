@@ -198,7 +198,7 @@ fn copied_sources(project: &Project) -> Result<Vec<(String, bool)>, Failure> {
             return false;
         };
         let place = dir.join(&source.path);
-        let is_directory = project.root.join(&source.path).is_dir();
+        let is_directory = expand(project, &source.path).any(|path| path.is_dir());
         // With `rebuild`, the user says which files of a directory matter to a `RUN`.
         if source.is_read && (!is_directory || project.settings.rebuild.is_none()) {
             false
@@ -214,22 +214,25 @@ fn copied_sources(project: &Project) -> Result<Vec<(String, bool)>, Failure> {
         .collect())
 }
 
+/// The paths that a source with wildcards stands for.
+fn expand(project: &Project, source: &str) -> impl Iterator<Item = std::path::PathBuf> + use<> {
+    let root = glob::Pattern::escape(&project.root.to_string_lossy());
+    let found = glob::glob(&format!("{root}/{source}"));
+    found.into_iter().flatten().flatten()
+}
+
 /// Returns the files that `source` names although Git ignores them, also below a directory. A lone `*` names none in particular.
 fn unlisted_files(
     project: &Project,
     source: &str,
     files: &Listing,
 ) -> Result<Vec<String>, Failure> {
-    if source.rsplit('/').next() == Some("*") {
+    if source == "*" {
         return Ok(Vec::new());
     }
     let root = &project.root;
     let context = build::files(root, &root.join(project.settings.build.get_ref()))?;
-    let pattern = format!(
-        "{}/{source}",
-        glob::Pattern::escape(&root.to_string_lossy())
-    );
-    let found = glob::glob(&pattern).into_iter().flatten().flatten();
+    let found = expand(project, source);
 
     // A program in the machine may have made a link, which must not expose the ignored files of its target.
     let mut left = Vec::from_iter(found.filter(|path| {
@@ -328,6 +331,7 @@ mod tests {
             "conf/prod",
             "deps.in",
             "src/a",
+            "web/a.tgz",
             "web/package.json",
         ];
         for path in listed
@@ -361,7 +365,7 @@ mod tests {
 
     #[test]
     fn whatever_a_sync_cannot_update_rebuilds() {
-        let all = "app.py conf/dev conf/prod deps.in src/a";
+        let all = "app.py conf/dev conf/prod deps.in src/a web/a.tgz";
         for (dockerfile, settings, expected) in [
             ("COPY . .\nRUN make", "", all),
             ("COPY . .\nRUN make", "rebuild = ['src']", "src/a"),
@@ -369,7 +373,10 @@ mod tests {
             ("COPY app.py .\nRUN make", "rebuild = []", "app.py"),
             ("COPY . .\nRUN mkdir log && chown -R app .", "", ""),
             ("COPY . .\nRUN echo $(cat app.py) >/made", "", all),
-            ("COPY *.py ./\nCOPY src src\nCOPY * ./", "", ""),
+            ("COPY *.py ./\nCOPY src src", "", ""),
+            ("COPY sr* ./", "", "src/a"),
+            ("COPY gen/* /srv/", "", "gen/a/b"),
+            ("ADD web/a.tgz web/\nADD app.py ./", "", "web/a.tgz"),
             ("COPY . .", "rebuild = ['./src/', '*.py']", "app.py src/a"),
             (
                 "COPY conf/dev /etc/\nCOPY src .",
