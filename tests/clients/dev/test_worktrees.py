@@ -331,6 +331,15 @@ def test_a_command_does_not_bring_back_a_slower_ones_write_over_an_edit(tree):
     assert tree.sh("tail -n 1 text; cat new") == "local\nmy notes\n"
 
 
+def test_a_command_deletes_no_file_that_was_created_while_it_ran(tree):
+    tree.sh("mkdir src; echo a >src/a")
+    slow = tree.start("dev", "--", "sh", "-ec", "cp -r src /old; echo read; read line; rm -r src; cp -r /old src")
+    assert slow.stdout.readline() == "read\n"
+    tree.sh("echo notes >src/new")
+    tree.dev("true")
+    assert "conflict  src/new" in slow.communicate("\n")[1] and tree.sh("cat src/new") == "notes\n"
+
+
 def test_the_copy_of_a_directory_has_its_ignored_files(tree):
     (tree / "Dockerfile").write_text(DOCKERFILE + "COPY conf /etc/conf\n")
     tree.sh("mkdir conf; touch conf/shared; echo conf/local >>.gitignore")

@@ -44,6 +44,15 @@ pub(super) async fn base(
     writer: Writer,
 ) -> Result<Node, Failure> {
     let versions = Vec::from_iter(earlier.iter().map(|one| one.node).chain([synced]));
+    let unknown = |like| Node {
+        hash: Hash::default(),
+        is_text: false,
+        ..like
+    };
+    if !result.exists() && !versions[0].exists() && synced.exists() {
+        // A command that replaces a whole directory also deletes the new files that it has never seen.
+        return Ok(unknown(synced));
+    }
     let origin = closest(guest, path, result, &versions).await?;
 
     let was_read = |version: &Version| matches!(writer, Writer::Command(begun) if version.replaced_at > begun && version.node == origin);
@@ -54,11 +63,7 @@ pub(super) async fn base(
     Ok(if synced.exists() {
         Node::default()
     } else {
-        Node {
-            hash: Hash::default(),
-            is_text: false,
-            ..origin
-        }
+        unknown(origin)
     })
 }
 
