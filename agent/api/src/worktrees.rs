@@ -25,7 +25,7 @@ use crate::{
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time limit for each of these: to wake a guest, for its answer, and for a proposal.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// How much longer a machine stays if its guest does not answer, in milliseconds.
+/// How much longer a machine stays if it may have work, in milliseconds.
 const POSTPONEMENT: Millis = 7 * 24 * 3_600_000;
 
 from_node! {
@@ -56,24 +56,20 @@ impl AbandonedWorktrees {
     /// After a failure, the next check tries again.
     async fn end_or_keep(&self, vm: &Vm) {
         let cluster = &self.guests.cluster;
-        let keep = |life| {
-            Command::from(SetLife {
-                object: ObjectName::Vm(vm.id.to_string()),
-                life,
-            })
-        };
-        let command = match self.is_clean(vm).await {
-            Ok(true) => DeleteVm {
+        let is_clean = self.is_clean(vm).await.unwrap_or_else(|error| {
+            tracing::info!(vm = vm.name, %error, "keeping a worktree's machine, whose files are unknown");
+            false
+        });
+        let command = if is_clean {
+            Command::from(DeleteVm {
                 vm: vm.id.to_string(),
                 force: true,
-            }
-            .into(),
-            // The next sync sets a lifetime again.
-            Ok(false) => keep(Life::Unbounded),
-            Err(error) => {
-                tracing::info!(vm = vm.name, %error, "keeping a worktree's machine, whose files are unknown");
-                keep(Life::Until(cluster.now() + POSTPONEMENT))
-            }
+            })
+        } else {
+            Command::from(SetLife {
+                object: ObjectName::Vm(vm.id.to_string()),
+                life: Life::Until(cluster.now() + POSTPONEMENT),
+            })
         };
 
         // Each command of the user first renews the lifetime.

@@ -224,15 +224,19 @@ def test_a_machine_expires_only_without_work(tree):
     tree.dev("mkfifo /go; (read line </go; echo upload >upload; echo >/go) >/dev/null 2>&1 &")
     tree.fp("exec", ".", "--", "sh", "-c", "echo >/go; cat /go")
     tree.fp("vm", "suspend", ".")
-    [vm] = expire()
-    assert not vm.get("expiresAt")
+    assert expire()
 
     # Nobody can ask a stopped guest.
     tree.fp("vm", "stop", ".")
     assert expire()
 
     tree.dev("echo ignored >cache/new")
-    assert (tree / "upload").exists() and data("vm", "ls")["items"][0].get("expiresAt")
+    assert (tree / "upload").exists()
+
+    # The user's own decision stays.
+    tree.fp("keep", "vm", data("vm", "ls")["items"][0]["name"], "--forever")
+    tree.dev("true")
+    assert not data("vm", "ls")["items"][0].get("expiresAt")
     tree.fp("vm", "suspend", ".")
     assert not expire()
 

@@ -5,7 +5,7 @@ use std::{
     fs::{self, File},
     os::unix::fs::symlink,
     path::PathBuf,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use builder::machine::{RunningVm, tool};
@@ -24,6 +24,8 @@ pub(super) const COMMANDS: &str = "commands.lock";
 const REQUESTS: &str = "requests";
 /// How long a machine stays after its last command. Its node then deletes it, unless it has work that has not come back.
 pub(super) const LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Most commands renew nothing, which saves them a round trip.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Has a link to the state of each worktree, named after its machine.
 fn links() -> Result<PathBuf, Failure> {
@@ -68,7 +70,7 @@ pub(super) async fn hold(context: &Context, vm: &str) -> Result<Option<File>, Fa
         .map(|state| File::create(state.join(COMMANDS)))
         .transpose()?;
     lock.as_ref().map_or(Ok(()), File::lock_shared)?;
-    set_lifetime(&reach, &vm, LIFETIME).await?;
+    renew_lifetime(&reach, &vm).await?;
     save_requests(&reach, &vm).await?;
     Ok(lock)
 }
@@ -76,7 +78,7 @@ pub(super) async fn hold(context: &Context, vm: &str) -> Result<Option<File>, Fa
 /// Like [`hold`], for a command that runs no program.
 pub(super) async fn renew(context: &Context, vm: &str) -> Result<(), Failure> {
     match state_of(vm) {
-        Some(_) => set_lifetime(&context.reach()?, vm, LIFETIME).await,
+        Some(_) => renew_lifetime(&context.reach()?, vm).await,
         None => Ok(()),
     }
 }
@@ -109,6 +111,19 @@ pub(super) async fn save_requests(reach: &Reach, vm: &str) -> Result<(), Failure
         File::create(marker)?;
     }
     saved
+}
+
+/// Never shortens a lifetime that the user has set. Does nothing if the VM is missing.
+pub(super) async fn renew_lifetime(reach: &Reach, vm: &str) -> Result<(), Failure> {
+    let end = match ask!(reach, vms.get_vm, GetVmRequest { vm: vm.to_owned() }) {
+        Err(failure) if failure.reason == Reason::NotFound => None,
+        found => found?.expires_at,
+    };
+    let end = end.and_then(|end| SystemTime::try_from(end).ok());
+    if end.is_none_or(|end| end > SystemTime::now() + LIFETIME - RENEWAL_INTERVAL) {
+        return Ok(());
+    }
+    set_lifetime(reach, vm, LIFETIME).await
 }
 
 /// Does nothing if the VM is missing.

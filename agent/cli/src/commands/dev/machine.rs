@@ -37,7 +37,7 @@ use crate::{
     args::work::ExecArgs,
     commands::{
         exec,
-        worktree_vm::{COMMANDS, LIFETIME, save_requests, set_lifetime, ttl},
+        worktree_vm::{COMMANDS, LIFETIME, renew_lifetime, save_requests, ttl},
     },
     context::Context,
     output::printable,
@@ -194,7 +194,7 @@ impl<'a> Machine<'a> {
         let mut attempts = 0;
         let (mirror, files) = loop {
             attempts += 1;
-            let renewing = set_lifetime(self.reach(), &self.link.vm, LIFETIME);
+            let renewing = renew_lifetime(self.reach(), &self.link.vm);
             let (files, mirror, renewed) = join!(self.dev.worktree.list(), self.look(), renewing);
             let (mirror, mut files) = (renewed.and(mirror)?, files?);
             let has_changes = mirror
