@@ -166,8 +166,9 @@ async fn watch(place: &Place, due_in: Duration, limit: Duration) -> TooLate {
         let waited = place.waited();
         let backlog = place.backlog();
 
-        // The line may shrink until the request is overdue, so an earlier prediction must be further beyond the limit.
-        let margin = due_in.div_duration_f64(waited).max(1.0);
+        // The line may shrink until the request is overdue, and a burst begins slowly. So an earlier prediction must be much further
+        // beyond the limit.
+        let margin = due_in.div_duration_f64(waited).max(1.0).powi(2);
         let is_hopeless = waited >= PREDICT_AFTER && backlog > LONGEST_BACKLOG.mul_f64(margin);
         if waited >= limit || is_hopeless {
             return TooLate(waited.max(due_in) + backlog);
