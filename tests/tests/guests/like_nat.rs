@@ -13,9 +13,9 @@ use harness::{containers, guests::Program, internet::Internet, network::Namespac
 const SCENARIOS: &str = include_str!("like_nat/scenarios.txt");
 const PEER: &str = include_str!("like_nat/peer.py");
 
-/// The options of `vm egress`, by name. A VM begins with the first policy.
+/// The options of `vm egress`, by name. A NAT also reaches private networks.
 const POLICIES: [(&str, &[&str]); 3] = [
-    ("default", &[]),
+    ("default", &["--egress=all"]),
     (
         "addresses",
         &["--allow=192.0.2.0/24,10.0.2.50,*.wild.example"],
@@ -257,10 +257,8 @@ fn a_guest_sees_what_a_client_behind_the_nat_of_linux_sees() -> anyhow::Result<(
     let mut guest = start_guest(&internet)?;
     let mut failures = 0;
     for (policy, options) in POLICIES {
-        if !options.is_empty() {
-            let words = [&["vm", "egress", "v"], options].concat();
-            internet.cluster.node(1).fp(&words)?.success()?;
-        }
+        let words = [&["vm", "egress", "v"], options].concat();
+        internet.cluster.node(1).fp(&words)?.success()?;
         for (scenario, linux) in scenarios.iter().zip(&expected) {
             let ours = server.run(scenario, &mut guest)?;
             if let Some(failure) = compare(scenario, policy, linux, &ours) {
