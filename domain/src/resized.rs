@@ -65,7 +65,8 @@ impl State {
         candidates: &[Candidate],
     ) -> Option<&Arc<Snapshot>> {
         let size = requested.or(template.spec.size());
-        if size == template.spec.size() {
+        let is_former_template = self.has_feature(RELEASE_0_8) && !template.can_run_ahead();
+        if size == template.spec.size() || is_former_template {
             return None;
         }
 

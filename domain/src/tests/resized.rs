@@ -260,3 +260,25 @@ fn a_warm_copy_stands_for_its_template_and_ends_with_its_share() {
     let command = capture(&mut world, "late");
     world.refused(command);
 }
+
+#[test]
+fn a_snapshot_without_its_last_tag_no_longer_runs_ahead() {
+    let (mut world, id) = world();
+    world
+        .state
+        .features
+        .insert(features::RELEASE_0_8.to_owned());
+    tag(&mut world);
+    let resized = make_resized(&mut world);
+    assert_eq!(
+        fork(&mut world, "ahead", LARGE, false).source,
+        VmSource::Snapshot(resized)
+    );
+
+    let template = Arc::make_mut(world.state.snapshots.get_mut(&id).unwrap());
+    template.template.tags.clear();
+    assert_eq!(
+        fork(&mut world, "exact", LARGE, false).source,
+        VmSource::Snapshot(id)
+    );
+}
