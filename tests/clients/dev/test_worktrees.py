@@ -398,8 +398,9 @@ def test_an_undo_between_two_execs_leaves_the_worktree_alone(tree):
     # Work after the undo comes back, even if its files are old.
     execute("touch later; mv dir moved")
     tree.dev("true", code=1)
-    assert "draft that has never come back" in tree.errors and tree.sh("git status --short") == ""
+    assert "never come back: draft, new/draft, text" in tree.errors and tree.sh("git status --short") == ""
     assert tree.fp("dev", "--ours", "--", "sh", "-ec", "[ ! -e draft ]; cat index.html") == "two\n"
+    assert tree.errors.count("is discarded") == 3
     assert tree.sh("git status --short") == " D dir/a\n?? later\n?? moved/\n"
 
     # So does a step that has never come back, after a redo.

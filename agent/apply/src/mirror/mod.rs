@@ -94,6 +94,11 @@ impl<'a> Mirror<'a> {
         let settled_until = self.worktree.settled_until(token)?;
         let mut update = Update::default();
         let mut new = BTreeSet::new();
+        let mut discarded = Vec::new();
+        let takes_outdated = matches!(
+            options.on_conflict(),
+            OnConflict::Source | OnConflict::Markers
+        );
         for (path, node) in &self.status.changes {
             let is_own = self.base.get(path).is_some_and(|one| one.is_guests_own);
             // If the clock was set back, times say nothing.
@@ -105,27 +110,28 @@ impl<'a> Mirror<'a> {
                     .is_some_and(|time| *time <= settled_until);
             if returned.get(path).is_some_and(|old| old.is_like(node)) || is_own && !node.exists() {
                 update.entries.push(accepted(path, *node, false));
-            } else if is_outdated
-                && options.on_conflict() == OnConflict::Unspecified
-                && node.exists()
-            {
-                return Err(Failure::refused(
-                    format!(
-                        "an undo has restored a version of {} that has never come back",
-                        names::show(path)
-                    ),
-                    "run `fpagent dev` with --theirs to bring such files back, or with --ours to discard them",
-                ));
-            } else if is_outdated && (options.on_conflict() == OnConflict::Target || !node.exists())
-            {
+            } else if is_outdated && !takes_outdated {
                 // An apply may have left a new link out, and the guest then keeps it.
                 let is_new_link = node.kind == Kind::Link && !self.base.contains_key(path);
+                if node.exists() && !is_new_link {
+                    discarded.push(names::show(path));
+                }
                 update
                     .entries
                     .push(accepted(path, *node, is_own || is_new_link));
             } else {
                 new.insert(path.clone());
             }
+        }
+
+        if !discarded.is_empty() && options.on_conflict() == OnConflict::Unspecified {
+            return Err(Failure::refused(
+                format!(
+                    "an undo has restored versions that have never come back: {}",
+                    discarded.join(", ")
+                ),
+                "run `fpagent dev` with --theirs to bring them back, or with --ours to discard them",
+            ));
         }
 
         let mut report = ApplyResponse::default();
@@ -163,6 +169,10 @@ impl<'a> Mirror<'a> {
             self.worktree.note_returned(self.status.token, settled)?;
             report = plan.report();
         }
+        let notes = discarded
+            .iter()
+            .map(|path| format!("the machine's version of {path} is discarded"));
+        report.warnings.extend(notes);
         if is_complete && latest > settled_until {
             self.worktree.note_settled(token, latest)?;
         }
