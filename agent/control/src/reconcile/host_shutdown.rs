@@ -37,6 +37,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the other VMs wait for the moves of protected ones.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(30);
+/// A move is refused during another operation, such as the scheduled snapshot of a protected VM.
+const MOVE_ATTEMPTS: usize = 3;
 /// How long the last majority stays for the suspensions of protected VMs on other nodes.
 const PROTECTED_TIMEOUT: Duration = Duration::from_secs(120);
 /// Within this time, the hosts that go down together with this one have begun to save their VMs.
@@ -86,13 +88,21 @@ async fn move_protected(node: &Node) {
     let protected = here.filter(|vm| draining::is_protected_guest(vm));
 
     join_all(protected.map(|vm| async {
-        let command = draining::move_command(node, vm.id);
-        let deadline = Instant::now() + MAJORITY_TIMEOUT;
-        if let Ok(Ok(_)) = node.cluster.propose(None, command, deadline).await {
-            let has_ended = |state: &Arc<State>| (!state.has_operation(vm.id)).then_some(());
-            node.cluster
-                .wait_for(deadline + MOVES_TIMEOUT, has_ended)
-                .await;
+        let is_free = |state: &Arc<State>| (!state.has_operation(vm.id)).then_some(());
+        for _ in 0..MOVE_ATTEMPTS {
+            let deadline = Instant::now() + MAJORITY_TIMEOUT;
+            node.cluster.wait_for(deadline, is_free).await;
+
+            let command = draining::move_command(node, vm.id);
+            let deadline = Instant::now() + MAJORITY_TIMEOUT;
+            let proposed = node.cluster.propose(None, command, deadline).await;
+            if !matches!(proposed, Ok(Err(_))) {
+                if proposed.is_ok() {
+                    let deadline = deadline + MOVES_TIMEOUT;
+                    node.cluster.wait_for(deadline, is_free).await;
+                }
+                return;
+            }
         }
     }))
     .await;
