@@ -67,6 +67,9 @@ pub(super) fn create_snapshot(
         snapshot.copies = copies;
         snapshot.template.is_resized = is_resized;
     }
+    if is_resized {
+        resized::reconnect(state, operation.snapshot());
+    }
     resized::replace_warm_copies(state, now, &vm, operation.snapshot());
     trails::note_snapshot(state, &vm, operation.snapshot());
     outcome

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::{preconditions::wrong_state, removal};
+use super::{egress, preconditions::wrong_state, removal};
 use crate::{
     egress::{Policy, Scope},
     features::RELEASE_0_8,
     ids::SnapshotId,
-    model::{Life, Millis, State, Vm, VmSource},
+    model::{Life, Millis, Snapshot, State, Vm, VmSource},
     problem::Problem,
     resized::RESIZED_TTL,
     response::Rejection,
@@ -19,6 +19,29 @@ pub(super) fn isolate(state: &State, vm: &mut Vm) {
         vm.spec.set_egress_policy(Arc::new(Policy::of(Scope::None)));
         vm.spec.publish.clear();
     }
+}
+
+/// Gives the capture of such a fork the connections that [`isolate`] has taken. The histories of VMs lead to this
+/// snapshot, so users fork it too.
+pub(super) fn reconnect(state: &mut State, id: SnapshotId) {
+    let Some(copy) = state.snapshots.get(&id) else {
+        return;
+    };
+    let template = copy.parent.and_then(|id| state.snapshots.get(&id));
+    let Some(template) = template.filter(|_| state.has_feature(RELEASE_0_8)) else {
+        return;
+    };
+
+    let owner = &copy.ownership.owner;
+    let mut inherited = template.spec.clone().for_owner(owner);
+    if template.ownership.owner != *owner || template.vm.owner != *owner {
+        egress::narrow_foreign(state, &mut inherited);
+    }
+
+    let mut copy = Snapshot::clone(copy);
+    copy.spec.set_egress_policy(inherited.egress_policy());
+    copy.spec.publish = inherited.publish;
+    state.snapshots.insert(id, Arc::new(copy));
 }
 
 /// Refuses to capture such a fork unless it differs from a template only in its size.

@@ -37,9 +37,28 @@ fn tag(world: &mut World) {
     });
 }
 
+/// Like [`world`], with this release's feature and with `job` as a template.
+fn released_template() -> (World, SnapshotId) {
+    let (mut world, id) = world();
+    let features = &mut world.state.features;
+    features.insert(features::RELEASE_0_8.to_owned());
+    tag(&mut world);
+    (world, id)
+}
+
+fn share_with_bob(stop: bool) -> Share {
+    Share {
+        object: ObjectName::Snapshot("job".into()),
+        with: Some("bob".into()),
+        stop,
+        is_writable: false,
+    }
+}
+
 fn fork(world: &mut World, name: &str, size: Size, resizes_template: bool) -> Arc<Vm> {
+    let template = world.state.snapshots.values().find(|one| one.is_named());
     let source = ForkSource::Snapshot {
-        snapshot: "job".into(),
+        snapshot: template.unwrap().id.to_string(),
         vm: None,
     };
     let command = Fork {
@@ -106,12 +125,7 @@ fn only_forks_of_its_size_and_owner_load_a_resized_snapshot() {
 
 #[test]
 fn a_fork_loads_the_warm_copy_of_its_node_unless_it_is_reassigned() {
-    let (mut world, id) = world();
-    world
-        .state
-        .features
-        .insert(features::RELEASE_0_8.to_owned());
-    tag(&mut world);
+    let (mut world, id) = released_template();
     let mut warm = || {
         assert_eq!(
             fork(&mut world, "warming", Size::default(), true).source,
@@ -210,19 +224,8 @@ fn a_label_is_a_switch_only_until_all_agents_know_the_field() {
 
 #[test]
 fn a_warm_copy_stands_for_its_template_and_ends_with_its_share() {
-    let (mut world, id) = world();
-    world
-        .state
-        .features
-        .insert(features::RELEASE_0_8.to_owned());
-    tag(&mut world);
+    let (mut world, id) = released_template();
     let template_owner = world.by.clone();
-    let share = |stop| Share {
-        object: ObjectName::Snapshot("job".into()),
-        with: Some("bob".into()),
-        stop,
-        is_writable: false,
-    };
     let fork_of = |world: &mut World, snapshot: SnapshotId, name: &str, resizes_template| {
         let source = ForkSource::Snapshot {
             snapshot: snapshot.to_string(),
@@ -240,7 +243,7 @@ fn a_warm_copy_stands_for_its_template_and_ends_with_its_share() {
         life: Life::Until(world.now + RESIZED_TTL),
         ..world.capture_command(vm, None)
     };
-    world.ok(share(false));
+    world.ok(share_with_bob(false));
 
     world.by = Actor::user("bob");
     fork_of(&mut world, id, "warming", true);
@@ -254,7 +257,7 @@ fn a_warm_copy_stands_for_its_template_and_ends_with_its_share() {
     fork_of(&mut world, id, "late", true);
 
     world.by = template_owner;
-    world.ok(share(true));
+    world.ok(share_with_bob(true));
     assert!(!world.state.snapshots.contains_key(&warm.snapshot()));
     world.by = Actor::user("bob");
     let command = capture(&mut world, "late");
@@ -262,13 +265,31 @@ fn a_warm_copy_stands_for_its_template_and_ends_with_its_share() {
 }
 
 #[test]
+fn a_fork_of_a_resized_snapshot_has_the_network_of_a_fork_of_its_template() {
+    for is_foreign in [false, true] {
+        let (mut world, _) = released_template();
+        world.ok(share_with_bob(false));
+        if is_foreign {
+            world.by = Actor::user("bob");
+        }
+        let resized = make_resized(&mut world);
+        let expected = fork(&mut world, "by-name", LARGE, false);
+
+        let source = ForkSource::Snapshot {
+            snapshot: resized.to_string(),
+            vm: None,
+        };
+        let command = world.fork_command(source, 1, None);
+        let operation = world.begun(command);
+        let child = &world.state.vms[&operation.child(0)];
+        assert_eq!(child.spec.network, Network::User { egress: true });
+        assert_eq!(child.spec, expected.spec);
+    }
+}
+
+#[test]
 fn a_snapshot_without_its_last_tag_no_longer_runs_ahead() {
-    let (mut world, id) = world();
-    world
-        .state
-        .features
-        .insert(features::RELEASE_0_8.to_owned());
-    tag(&mut world);
+    let (mut world, id) = released_template();
     let resized = make_resized(&mut world);
     assert_eq!(
         fork(&mut world, "ahead", LARGE, false).source,
