@@ -35,7 +35,7 @@ use crate::{
     convert,
     errors::{ApiError, invalid},
     parts::from_node,
-    steps::Steps,
+    steps::{CommandLines, Steps},
 };
 
 /// Time limit for each call of a comparison or a bisection. A fork may have to copy a large guest's memory first.
@@ -75,6 +75,7 @@ impl HistoryService for HistoryApi {
                 step.overlapping.clear();
             }
         }
+        CommandLines::of(&self.cluster, &state).show_in(&mut steps);
 
         let image = state
             .images
@@ -119,6 +120,10 @@ impl HistoryService for HistoryApi {
         let before = Side::find(&state, &by, &request.before)?;
         if before.source != after.source {
             other_steps.extend(before.partial_steps(&after));
+        }
+        let lines = CommandLines::of(&self.cluster, &state);
+        for step in &mut other_steps {
+            step.name = lines.shown(&step.name);
         }
         if !request.path.is_empty() && !request.path.starts_with('/') || request.path.contains('\0')
         {
@@ -254,6 +259,7 @@ impl HistoryService for HistoryApi {
             1 + last
                 .ok_or_else(|| invalid("good", "is not a step in `fpagent log` of the source"))?,
         );
+        CommandLines::of(&self.cluster, &state).show_in(&mut steps);
 
         let snapshots = side.line.snapshots().filter(|_| request.network);
         let egress = snapshots

@@ -1,4 +1,4 @@
-//! What calls need of the vault. The first secret, header rule or sandbox token of a cluster creates it.
+//! What calls need of the vault. The first secret, header rule, step or sandbox token of a cluster creates it.
 
 use std::sync::Arc;
 

@@ -12,9 +12,13 @@ const MAX_TEXT: usize = 200;
 const MAX_GAPS: usize = 8;
 /// Number of running steps that a VM may have. A guest takes fewer calls at once.
 pub const MAX_RUNNING_STEPS: usize = 4096;
-/// A snapshot has the whole commands of this many running steps, and [`SHORT_TEXT`] characters of the others.
+/// A snapshot has the whole commands of this many running steps, and at most [`SHORT_TEXT`] characters of the others.
 const MAX_CAPTURED_STEPS: usize = 8;
 const SHORT_TEXT: usize = 20;
+/// Begins a command that an agent has shortened and encrypted. No part of such a line can be read without the rest.
+pub const ENCRYPTED_LINE: &str = "encrypted:";
+/// No encrypted line is longer: 4 bytes for each character, a nonce and a tag, in base64.
+const MAX_ENCRYPTED_BYTES: usize = 1200;
 
 /// Bounds a VM's checkpoints. The default turns them off.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -50,7 +54,7 @@ impl CheckpointLimits {
 /// A command, an upload or a batch of input that a VM has carried out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// One line for people. It can contain secrets.
+    /// One line for people. It can contain secrets, so agents [encrypt](ENCRYPTED_LINE) it.
     pub command: String,
     pub exit_code: Option<i32>,
     pub ended_at: Millis,
@@ -59,7 +63,7 @@ pub struct Step {
 impl Step {
     pub fn new(command: &str, exit_code: Option<i32>, ended_at: Millis) -> Self {
         Self {
-            command: short_line(command),
+            command: stored_line(command),
             exit_code,
             ended_at,
         }
@@ -85,7 +89,7 @@ impl RunningStep {
     pub fn new(id: StepId, command: &str, began_at: Millis, node: NodeId) -> Self {
         Self {
             id,
-            command: short_line(command),
+            command: stored_line(command),
             began_at,
             node,
             is_overlapped: false,
@@ -104,7 +108,15 @@ pub struct Undo {
     pub steps_begun: u64,
 }
 
-fn short_line(text: &str) -> String {
+fn stored_line(command: &str) -> String {
+    if command.starts_with(ENCRYPTED_LINE) && command.len() <= MAX_ENCRYPTED_BYTES {
+        return command.to_owned();
+    }
+    short_line(command)
+}
+
+/// The beginning of a text, as one line.
+pub fn short_line(text: &str) -> String {
     let mut characters = text
         .trim()
         .chars()
@@ -168,7 +180,9 @@ impl Trail {
     /// Makes the running steps small enough for the trail of a snapshot.
     pub(crate) fn shorten_running(&mut self) {
         for step in self.running.iter_mut().skip(MAX_CAPTURED_STEPS) {
-            if let Some((end, _)) = step.command.char_indices().nth(SHORT_TEXT) {
+            if step.command.starts_with(ENCRYPTED_LINE) {
+                "…".clone_into(&mut step.command);
+            } else if let Some((end, _)) = step.command.char_indices().nth(SHORT_TEXT) {
                 step.command.replace_range(end.., "…");
             }
         }

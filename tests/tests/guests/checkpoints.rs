@@ -230,7 +230,7 @@ fn temporary_forks_change_nothing_outside_unless_asked() -> anyhow::Result<()> {
 }
 
 #[test]
-fn commands_stay_hidden_from_viewers_other_owners_and_exports() -> anyhow::Result<()> {
+fn commands_stay_hidden_from_viewers_other_owners_exports_and_backups() -> anyhow::Result<()> {
     let cluster = start(1)?;
     let users = Users::of(
         &cluster,
@@ -272,6 +272,11 @@ fn commands_stay_hidden_from_viewers_other_owners_and_exports() -> anyhow::Resul
             name == "full2"
         );
     }
+
+    let backup = cluster.folder().join("backup");
+    ok(&cluster, &format!("backup {}", backup.display()))?;
+    let stored = String::from_utf8_lossy(&fs::read(backup)?).into_owned();
+    assert!(stored.contains("full2") && !stored.contains("sesame"));
     Ok(())
 }
 

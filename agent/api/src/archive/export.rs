@@ -27,6 +27,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::{
     cluster_access::ClusterAccess, errors::ApiError, image::commit::Committer, parts::from_node,
+    steps::CommandLines,
 };
 
 /// Bytes of a manifest or a disk in one message.
@@ -60,7 +61,8 @@ impl Exporter {
     ) -> Result<Answers<ExportSnapshotResponse>, ApiError> {
         let state = self.cluster.state();
         let snapshot = names::snapshot(&state, by, &request.snapshot)?;
-        let history = history(&state, by, snapshot, request.with_commands);
+        let lines = CommandLines::of(&self.cluster, &state);
+        let history = history(&state, by, snapshot, request.with_commands, &lines);
         let mut warning = None;
         let chunks = match request.selection {
             Some(Selection::DiskOnly(true)) => {
@@ -266,7 +268,13 @@ fn failed(error: impl Error) -> ApiError {
 }
 
 /// The history for an archive. Without their commands, unnamed checkpoints say nothing.
-fn history(state: &State, by: &Actor, snapshot: &Snapshot, with_commands: bool) -> Vec<Step> {
+fn history(
+    state: &State,
+    by: &Actor,
+    snapshot: &Snapshot,
+    with_commands: bool,
+    lines: &CommandLines,
+) -> Vec<Step> {
     let mut steps = Vec::new();
     for (back, ancestor) in Line::of_snapshot(state, by, snapshot.id).snapshots() {
         let shows_commands = with_commands && by.sees(&ancestor.vm.owner);
@@ -296,7 +304,7 @@ fn history(state: &State, by: &Actor, snapshot: &Snapshot, with_commands: bool) 
             name: step.name,
             author: step.note.author,
             message: step.note.message,
-            command: Some(step.command),
+            command: Some(lines.shown(&step.command)),
             time_ms: step.created_at,
             added_bytes: step.added_bytes,
         })

@@ -43,6 +43,7 @@ use crate::{
     parts::from_node,
     saving::SYNC_TIMEOUT,
     snapshot::SnapshotApi,
+    steps::CommandLines,
 };
 
 /// Time limit for a client that sends nothing.
@@ -387,6 +388,14 @@ impl SnapshotImporter {
         staging: &Arc<Staging>,
     ) -> Result<ImportSnapshotResponse, ApiError> {
         let mut command = draft.snapshot(&self.cluster.state(), &staging.manifest);
+        if command.history.iter().any(|step| !step.command.is_empty()) {
+            let deadline = Instant::now() + DEFAULT_TIMEOUT;
+            let lines = CommandLines::for_storing(&self.cluster, deadline).await?;
+            for step in &mut command.history {
+                step.command = lines.stored(&step.command)?;
+            }
+        }
+
         let id = command.operation.snapshot();
         let content = command.content.clone();
         let expected = self

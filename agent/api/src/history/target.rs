@@ -7,7 +7,10 @@ use domain::{
 };
 use proto::v1::{UndoRequest, undo_request::Target};
 
-use crate::errors::{ApiError, invalid};
+use crate::{
+    errors::{ApiError, invalid},
+    steps::CommandLines,
+};
 
 /// Number of commands that a refusal names.
 const MAX_NAMED: usize = 5;
@@ -18,6 +21,7 @@ pub struct TargetSearch<'a> {
     pub by: &'a Actor,
     pub vm: &'a Vm,
     pub request: &'a UndoRequest,
+    pub lines: &'a CommandLines,
 }
 
 impl<'a> TargetSearch<'a> {
@@ -27,6 +31,7 @@ impl<'a> TargetSearch<'a> {
             by,
             vm,
             request,
+            ..
         } = *self;
         let line = Line::of_vm(state, by, vm);
         let back = match &request.target {
@@ -127,7 +132,8 @@ impl<'a> TargetSearch<'a> {
             return Ok(target);
         };
 
-        let cause = format!("`{}` was running at the target", step.command);
+        let command = self.lines.shown(&step.command);
+        let cause = format!("`{command}` was running at the target");
         let alternative = ", or pass --keep-running to let it continue from there";
         Err(self.refusal(
             line,
@@ -195,7 +201,7 @@ impl<'a> TargetSearch<'a> {
             commands
                 .iter()
                 .take(MAX_NAMED)
-                .map(|command| format!("`{command}`")),
+                .map(|command| format!("`{}`", self.lines.shown(command))),
         );
         parts.extend((unnamed > 0).then(|| format!("{unnamed} more")));
         parts.join(", ")

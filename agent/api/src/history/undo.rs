@@ -19,6 +19,7 @@ use crate::{
     coordinator::Coordinator,
     errors::{ApiError, invalid},
     parts::from_node,
+    steps::CommandLines,
     transitions::Transitions,
     wake::Waker,
 };
@@ -68,11 +69,13 @@ impl Undoer {
         let target = if let Some(Ok(_)) = self.cluster.known_outcome(by, &key) {
             None
         } else {
+            let lines = &CommandLines::of(&self.cluster, &state);
             let search = TargetSearch {
                 state: &state,
                 by,
                 vm,
                 request: &request,
+                lines,
             };
             let target = search.find()?;
             self.check(by, vm, target.id, request.discard)?;
@@ -97,13 +100,16 @@ impl Undoer {
             warnings.extend(continued.map(|step| {
                 format!(
                     "`{}` was running at the target, and continues without further input; kill it if it waits for that",
-                    step.command
+                    lines.shown(&step.command)
                 )
             }));
             let ended = search.ended_by(target);
-            warnings.extend(
-                ended.map(|step| format!("`{}` was still running, and is undone", step.command)),
-            );
+            warnings.extend(ended.map(|step| {
+                format!(
+                    "`{}` was still running, and is undone",
+                    lines.shown(&step.command)
+                )
+            }));
             Some(target.id)
         };
 

@@ -9,6 +9,7 @@
 //! A cluster without a leader does not hold up commands. Such a step is announced once there is a leader again, or else becomes
 //! a gap.
 
+mod command_lines;
 pub(super) mod ends;
 mod open;
 pub(super) mod recorder;
@@ -29,6 +30,7 @@ use ulid::Ulid;
 use vms::steps::StepQueues;
 
 pub use self::{
+    command_lines::CommandLines,
     ends::Ending,
     open::{OpenStep, opened, until_end},
 };
@@ -158,7 +160,8 @@ impl Steps {
         }
 
         let boot = Box::pin(self.wait_until_ready(vm)).await;
-        let step = Step::new(command, exit_code, self.cluster.now());
+        let command = self.stored_command(command).await;
+        let step = Step::new(&command, exit_code, self.cluster.now());
         let id = new_id();
         self.recorder.push(
             vm,
@@ -176,6 +179,10 @@ impl Steps {
     pub async fn record_start(&self, vm: VmId, boot: u64) {
         let step = OpenStep::new(self, vm, boot, new_id(), START.to_owned());
         step.end(Ending::Exited(None)).await;
+    }
+
+    async fn stored_command(&self, command: &str) -> String {
+        CommandLines::of_step(&self.cluster, command, Instant::now() + COMMIT_TIMEOUT).await
     }
 
     fn has_checkpoints(&self, vm: VmId) -> bool {
@@ -202,14 +209,10 @@ impl Steps {
             open.standing = Standing::Continued;
         }
 
+        let command = self.stored_command(&open.command).await;
         let gives_up_at = Instant::now() + OPERATION_TIMEOUT;
         loop {
-            let step = RunningStep::new(
-                open.id,
-                &open.command,
-                self.cluster.now(),
-                self.cluster.here(),
-            );
+            let step = RunningStep::new(open.id, &command, self.cluster.now(), self.cluster.here());
             let begin = BeginStep { vm, step };
             let deadline = Instant::now() + COMMIT_TIMEOUT;
             let rejection = match self

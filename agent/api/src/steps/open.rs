@@ -81,16 +81,7 @@ impl OpenStep {
             self.standing = Standing::Announced;
         }
 
-        let unwatched = (self.standing == Standing::Unwatched).then(|| RunningStep {
-            is_overlapped: true,
-            ..RunningStep::new(
-                self.id,
-                &self.command,
-                self.began_at,
-                self.steps.cluster.here(),
-            )
-        });
-        let request = EndStepRequest {
+        let mut request = EndStepRequest {
             vm: self.vm.to_string(),
             boot: self.boot,
             command: std::mem::take(&mut self.command),
@@ -105,9 +96,16 @@ impl OpenStep {
         };
 
         let steps = self.steps.clone();
-        let vm = self.vm;
+        let (vm, id, began_at) = (self.vm, self.id, self.began_at);
+        let is_unwatched = self.standing == Standing::Unwatched;
         Some(self.steps.tasks.spawn(async move {
-            if let Some(step) = unwatched {
+            // Only once, because a step that reaches two nodes is recognized by its stored line.
+            request.command = steps.stored_command(&request.command).await;
+            if is_unwatched {
+                let step = RunningStep {
+                    is_overlapped: true,
+                    ..RunningStep::new(id, &request.command, began_at, steps.cluster.here())
+                };
                 steps.announce_unwatched(vm, request.boot, step).await;
             }
             steps.queue(vm, request).await;

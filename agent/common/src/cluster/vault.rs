@@ -15,6 +15,7 @@ use zeroize::Zeroizing;
 const KEY: &str = "key";
 const SIGNER: &str = "signer";
 const BUCKET: &str = "bucket";
+const COMMAND: &str = "command";
 
 /// A vault whose key this node has decrypted.
 #[derive(Debug)]
@@ -114,6 +115,15 @@ impl OpenVault {
         let place = fork_place(&vm.ownership.owner, key);
         let value = self.key.open(&place, vm.secrets.get(key)?).ok()?;
         Some(Zeroizing::new(value))
+    }
+
+    /// Encrypts the command line of a step.
+    pub fn encrypt_command(&self, line: &str) -> Result<Vec<u8>, EncryptionError> {
+        self.key.encrypt(COMMAND, line.as_bytes())
+    }
+
+    pub fn command(&self, encrypted: &[u8]) -> Option<String> {
+        String::from_utf8(self.key.open(COMMAND, encrypted).ok()?).ok()
     }
 
     /// Returns the value for [`BucketSettings::sealed_secrets`].

@@ -1,0 +1,80 @@
+//! Encrypts the command lines of steps. Users put passwords into them, and the state is in every backup.
+
+use base64::{Engine as _, prelude::BASE64_STANDARD_NO_PAD};
+use common::cluster::vault::OpenVault;
+use domain::{ENCRYPTED_LINE, State, features::RELEASE_0_8, short_line};
+use proto::v1;
+use tokio::time::Instant;
+
+use crate::{cluster_access::ClusterAccess, errors::ApiError, vault};
+
+/// Stands for a line that could not be encrypted, or whose vault the cluster has lost.
+const UNKNOWN: &str = "(the command is not known)";
+
+/// Converts command lines to the form of [`domain::Step::command`], and back.
+pub struct CommandLines {
+    vault: Option<OpenVault>,
+    /// False while agents of 0.7.0 remain, which would show the encrypted text.
+    encrypts: bool,
+}
+
+impl CommandLines {
+    pub fn of(cluster: &ClusterAccess, state: &State) -> Self {
+        Self {
+            vault: OpenVault::open(state, &cluster.authority()),
+            encrypts: state.has_feature(RELEASE_0_8),
+        }
+    }
+
+    /// Like [`Self::of`], but first creates the vault if it is needed.
+    pub async fn for_storing(cluster: &ClusterAccess, deadline: Instant) -> Result<Self, ApiError> {
+        let mut lines = Self::of(cluster, &cluster.state());
+        if lines.encrypts && lines.vault.is_none() {
+            lines.vault = Some(vault::open(cluster, deadline).await?);
+        }
+        Ok(lines)
+    }
+
+    /// The stored form of a step's command. A step must not fail for its line, so that may become [`UNKNOWN`].
+    pub async fn of_step(cluster: &ClusterAccess, command: &str, deadline: Instant) -> String {
+        let lines = Self::for_storing(cluster, deadline).await;
+        let stored = lines.and_then(|lines| lines.stored(command));
+        stored.unwrap_or_else(|error| {
+            tracing::warn!(%error, "a step's command cannot be encrypted, and is not recorded");
+            UNKNOWN.to_owned()
+        })
+    }
+
+    pub fn stored(&self, command: &str) -> Result<String, ApiError> {
+        let line = short_line(command);
+        if !self.encrypts || line.is_empty() {
+            return Ok(line);
+        }
+
+        let vault = self.vault.as_ref();
+        let encrypted = vault.and_then(|vault| vault.encrypt_command(&line).ok());
+        let encrypted =
+            encrypted.ok_or_else(|| ApiError::Internal("cannot encrypt a command".to_owned()))?;
+        Ok(ENCRYPTED_LINE.to_owned() + &BASE64_STANDARD_NO_PAD.encode(encrypted))
+    }
+
+    /// The text of a stored line.
+    pub fn shown(&self, stored: &str) -> String {
+        let Some(encoded) = stored.strip_prefix(ENCRYPTED_LINE) else {
+            return stored.to_owned();
+        };
+        let encrypted = BASE64_STANDARD_NO_PAD.decode(encoded).ok();
+        encrypted
+            .and_then(|encrypted| self.vault.as_ref()?.command(&encrypted))
+            .unwrap_or_else(|| UNKNOWN.to_owned())
+    }
+
+    /// Replaces the stored lines in the steps of a history by their text.
+    pub fn show_in(&self, steps: &mut [v1::HistoryStep]) {
+        for step in steps {
+            for line in step.overlapping.iter_mut().chain([&mut step.command]) {
+                *line = self.shown(line);
+            }
+        }
+    }
+}
