@@ -88,9 +88,20 @@ pub fn given_up(item: &Item, why: String) -> MapResult {
     }
 }
 
-/// Returns the results, sorted by item, in the format of `-o json`.
+/// Returns the input of `--reduce`: the results, sorted by item, in the format of `-o json`. Refuses a truncated one,
+/// from which the command would compute a wrong answer.
 pub fn as_lines(mut results: Vec<ItemView>) -> Result<Vec<u8>, Failure> {
     results.sort_by_key(|one| one.index);
+    if let Some(cut) = results.iter().find(|one| one.truncated) {
+        return Err(Failure::refused(
+            format!(
+                "--reduce was not run, because item {} printed more than is kept",
+                cut.index
+            ),
+            "let the program print only its result, and write the rest to a file or a volume",
+        ));
+    }
+
     let mut lines = Vec::new();
     for result in results {
         serde_json::to_writer(&mut lines, &result).map_err(io::Error::from)?;
@@ -204,6 +215,20 @@ mod tests {
         view.print(&mut out, &mut errors).unwrap();
         assert_eq!(out, b"7: a\n7: b\n");
         assert_eq!(errors, b"7: oh\n7: failed: it ended with 3\n");
+    }
+
+    #[test]
+    fn truncated_results_are_not_reduced() {
+        let view = |index, is_cut| {
+            let outcome = ProgramOutcome {
+                is_cut,
+                ..ProgramOutcome::default()
+            };
+            ItemView::from(result_of(&item(index), outcome, &fork()))
+        };
+        assert!(as_lines(vec![view(0, false)]).is_ok());
+        let refusal = as_lines(vec![view(0, false), view(1, true)]).unwrap_err();
+        assert!(refusal.message().contains("item 1 printed more"));
     }
 
     #[test]
