@@ -6,10 +6,10 @@ from support import REPOSITORY
 
 
 class Difference(NamedTuple):
-    """Our result where it differs from the original's, and the words with which a guide says so."""
+    """Our result where it differs from the original's, and the words with which a page of docs/ says so."""
 
     ours: object
-    guide: str
+    page: str
     words: str
 
 
@@ -20,4 +20,4 @@ def compare(original, ours, difference=None):
         return
 
     assert ours == difference.ours != original
-    assert difference.words in " ".join((REPOSITORY / "docs/guides" / difference.guide).read_text().split())
+    assert difference.words in " ".join((REPOSITORY / "docs" / difference.page).read_text().split())

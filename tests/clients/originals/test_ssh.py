@@ -187,7 +187,7 @@ def exit_status_precedes_a_job(server, path):
         return status, rest(channel)
 
 
-@scenario(difference=Difference(False, "vms.md", "The end of the output arrives only"))
+@scenario(difference=Difference(False, "internals/guest.md", "The end of the output arrives only"))
 def end_of_output_precedes_the_exit(server, path):
     with started(server, f"exec >&- 2>&-; sleep 3; echo closed >{path}; read") as channel:
         written(path)
@@ -196,7 +196,7 @@ def end_of_output_precedes_the_exit(server, path):
 
 
 @scenario(("-n",))
-@scenario(("-T",), difference=Difference("0\n", "vms.md", "`ssh web.fp yes | head` ends only with `-n`"))
+@scenario(("-T",), difference=Difference("0\n", "internals/guest.md", "`ssh web.fp yes | head` ends only with `-n`"))
 def reader_of_the_client_leaves(server, path, option):
     words = ["ssh", *server.shared, option, server.host, f"head -c 5000000 /dev/zero; echo $? >{path}"]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as client:
@@ -245,7 +245,7 @@ def login(server, path):
     return run(["ssh", *server.shared, "-T", server.host], b"shopt login_shell; echo $FROM_PROFILE $PATH; exit 3")
 
 
-@scenario(difference=Difference(True, "vms.md", "keeps the VM's `PATH`"))
+@scenario(difference=Difference(True, "internals/guest.md", "keeps the VM's `PATH`"))
 def login_with_another_path(server, path):
     done = server.wait(server.asyncssh.run(input="echo $FROM_PROFILE $PATH", env={"PATH": "/opt/a b:/opt/c:/usr/bin"}))
     return done.stdout.startswith("yes /opt/a b:/opt/c:/usr/local/bin:")
@@ -268,7 +268,7 @@ def unknown_subsystem(server, path):
     return by_paramiko(server, "echo on", b"")
 
 
-@scenario(difference=Difference(False, "vms.md", "`-R`"))
+@scenario(difference=Difference(False, "guides/vms.md", "`-R`"))
 def remote_forwarding(server, path):
     with suppress(paramiko.SSHException):
         return bool(server.paramiko.get_transport().request_port_forward("127.0.0.1", 0))

@@ -51,7 +51,7 @@ def send(machine, messages):
 
 def named(text):
     """QEMU types what the viewer's modifiers make of the US key."""
-    return Difference(text, "screens.md", "types the character that it names")
+    return Difference(text, "internals/screens.md", "types the character that it names")
 
 
 TYPING = {
@@ -178,7 +178,7 @@ def test_buttons(machines):
 def test_clicks_in_modes_that_qemu_pads_or_cuts(machines, size, point):
     """Rounding may cost one pixel."""
     hits = (pointer(machine, size, [(0, *point)]) == pytest.approx(point, abs=1) for machine in machines)
-    compare(*hits, Difference(True, "screens.md", "Clicks land on their pixel"))
+    compare(*hits, Difference(True, "internals/screens.md", "Clicks land on their pixel"))
 
 
 def greeting(machine, version):
