@@ -36,7 +36,8 @@ pub struct Claimed {
 impl Claimed {
     /// Creates a cluster with this number of VMs.
     pub fn new(runtime: &Runtime, vms: u32) -> anyhow::Result<Self> {
-        let mut cluster = Cluster::start(3)?;
+        // The image has no files that another node could copy.
+        let mut cluster = Cluster::start(3)?.with_single_copies()?;
         cluster.prints_logs = false;
         let joined = newcomer(&cluster, "claims")?;
         let host = runtime.block_on(FakeHost::start(&joined.data))?;

@@ -102,7 +102,7 @@ fn options_put_templates_on_all_nodes() -> anyhow::Result<()> {
 
 #[test]
 fn vms_of_a_layered_image_are_compared_moved_and_drained() -> anyhow::Result<()> {
-    let cluster = Cluster::start(3)?;
+    let cluster = Cluster::start(3)?.with_single_copies()?;
     import(&cluster, "base", "task")?;
     fp(&cluster, "vm create web --image task --memory 128M --wait")?;
     assert_eq!(cluster.vm(1, "web")?["node"], "node1");
@@ -166,7 +166,7 @@ fn damage(file: &Path) -> anyhow::Result<()> {
 
 #[test]
 fn a_damaged_layer_is_reported_or_replaced_and_harms_no_other_image() -> anyhow::Result<()> {
-    let cluster = Cluster::start(2)?;
+    let cluster = Cluster::start(2)?.with_single_copies()?;
     let create =
         |vm, image| format!("vm create {vm} --image {image} --memory 128M --node node1 --wait");
     import(&cluster, "base", "one")?;
