@@ -490,7 +490,7 @@ impl Tools {
             "keep": keep(args.minutes),
             "egress": args.network.map(Network::policy),
         });
-        let forked = self
+        let mut forked = self
             .0
             .create(
                 "VmService/Fork",
@@ -498,6 +498,7 @@ impl Tools {
                 args.minutes.is_none(),
             )
             .await?;
+        copy_warnings_to_children(&mut forked);
         Ok(briefs(&forked["children"]).collect::<Value>().to_string())
     }
 
@@ -613,11 +614,29 @@ fn brief(object: &Value) -> Value {
         "expiresAt",
         "reason",
         "error",
+        "failedSteps",
+        "warnings",
     ]
     .into_iter();
     fields
         .filter_map(|field| Some((field, object.get(field)?.clone())))
         .collect()
+}
+
+/// Gives each child of a fork the warnings that `fpagent fork` prints, because the tool's result is only the list of children.
+fn copy_warnings_to_children(forked: &mut Value) {
+    let common = forked["warnings"].as_array().cloned().unwrap_or_default();
+    for child in forked["children"].as_array_mut().into_iter().flatten() {
+        let mut warnings = common.clone();
+        // The two times are equal only if no guest agent was asked.
+        let has_problem = child["error"].is_string() || child["failedSteps"].is_array();
+        if !has_problem && child["readyMs"] == child["runningMs"] {
+            warnings.push("no guest agent has answered, so this fork may keep its parent's name, keys and random numbers".into());
+        }
+        if !warnings.is_empty() {
+            child["warnings"] = warnings.into();
+        }
+    }
 }
 
 /// Describes volumes under `OWNER/NAME`, because a name alone never finds a shared one.

@@ -8,7 +8,7 @@ import uuid
 import weakref
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import lru_cache, partial
 from typing import Any, Generic, TypeVar
 from urllib.parse import urlsplit
 
@@ -91,23 +91,31 @@ class Api:
             if authorities := _logins.saved(url).authorities:
                 self._tls.load_verify_locations(cadata=authorities)
             self._tls.set_alpn_protocols(["h2"])
-        self.url, self.key = url, key
+        self.url, self._key = url, key
         self._host, self._port = parts.hostname, parts.port or (443 if self._tls else 80)
         self._channels: dict[asyncio.AbstractEventLoop, Channel] = {}
         self._features: set[str] = set()
 
     def __reduce__(self) -> tuple[Callable[[str, str], "Api"], tuple[str, str]]:
-        return _unpickled, (self.url, self.key)
+        return _unpickled, (self.url, self._key)
+
+    @property
+    def key(self) -> str:
+        if isinstance(self._key, _logins.MissingKey):
+            problem = "this object was pickled without its API key: set FORKYPIG_KEY to that key before you unpickle it"
+            raise ValueError(f"{problem}, or create it from Cluster(key=...), whose pickles contain the key")
+        return self._key
 
     @property
     def channel(self) -> Channel:
         """The connection of the current event loop."""
         loop = asyncio.get_event_loop()
         if loop not in self._channels:
+            authorize = partial(_authorize, self.key)
             for closed in [other for other in list(self._channels) if other.is_closed()]:
                 self._channels.pop(closed, None)
             self._channels[loop] = _Channel(self, self._host, self._port, self._tls)
-            listen(self._channels[loop], SendRequest, partial(_authorize, self.key))
+            listen(self._channels[loop], SendRequest, authorize)
         return self._channels[loop]
 
     async def check_features(self, request: object) -> None:
@@ -127,7 +135,7 @@ class Api:
         self._features.add(feature)
 
 
-@cache
+@lru_cache(maxsize=None, typed=True)
 def _unpickled(url: str, key: str) -> Api:
     """All objects that a worker process receives share their connections."""
     return Api(url, key)

@@ -1,5 +1,6 @@
 """Results and errors."""
 
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from .v1 import errors_pb2, history_pb2, vm_pb2
@@ -77,3 +78,13 @@ def fork_error(child: vm_pb2.ForkedVm) -> Error:
     if not child.error_reason or child.error_reason not in errors_pb2.Reason.values():
         return Error(child.error)
     return Error(child.error, errors_pb2.Reason.Name(child.error_reason).removeprefix("REASON_"))
+
+
+def fork_warnings(children: Sequence[vm_pb2.ForkedVm]) -> Iterator[str]:
+    """Describes what `fpagent fork` reports about forks that run."""
+    for step in dict.fromkeys(step for child in children for step in child.failed_steps):
+        names = [child.name for child in children if step in child.failed_steps]
+        yield f"a step has failed in {', '.join(names[:10])}{' and more' if names[10:] else ''}: {step}"
+    # The two times are equal only if no guest agent was asked.
+    if any(not child.failed_steps and child.ready_ms == child.running_ms for child in children):
+        yield "no guest agent has answered, so forks may keep their parent's name, keys and random numbers"

@@ -7,6 +7,7 @@ import io
 import logging
 import math
 import os
+import warnings
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -20,7 +21,7 @@ from ._api import Api, call
 from ._egress import Egress
 from ._files import REPLACE_FILE
 from ._rates import Rates
-from ._results import CommandError, Error, Output, Result, fork_error
+from ._results import CommandError, Error, Output, Result, fork_error, fork_warnings
 from ._sandbox import NO_STEP, SERVICES, STEP
 from ._screen import Screen
 from .v1 import (
@@ -48,7 +49,7 @@ class Cluster:
 
     def __init__(self, url: str | None = None, key: str | None = None) -> None:
         self._url = (url or os.environ.get("FORKYPIG_URL", "")).strip()
-        self._key = (key or os.environ.get("FORKYPIG_KEY", "")).strip()
+        self._key = key.strip() if key else _logins.FoundKey(os.environ.get("FORKYPIG_KEY", "").strip())
 
     @cached_property
     def api(self) -> Api:
@@ -263,6 +264,7 @@ class Source(Object):
         `volumes` adds to those that the copies share with the source. `cpus` and `memory_mib` must be within the
         source's maxima. `checkpoints` replaces the setting that the copies inherit. A `lease` from `Cluster.lease`
         takes the place of `ttl`. If the cluster is full, the call waits for up to `queue` seconds.
+        A copy that runs despite a problem, such as a failed step of its new identity, causes a RuntimeWarning.
         """
         if lease and ttl is not None:
             raise ValueError("lease and ttl exclude each other")
@@ -278,9 +280,11 @@ class Source(Object):
 
     async def _fork(self, request: vm_pb2.ForkRequest) -> list[Vm]:
         # After the default deadline, the forks would still start, and nobody would delete them.
-        children = (await call(self._api.vms.Fork, request, timeout=3600)).children
+        forked = await call(self._api.vms.Fork, request, timeout=3600)
+        children = forked.children
         vms = [Vm(self._api, child.id, child.name, _is_created=True) for child in children]
         await _all_or_none(vms, (fork_error(child) for child in children if child.error))
+        await _warn(vms, [*forked.warnings, *fork_warnings(children)])
         return vms
 
     async def throwaway(
@@ -594,6 +598,7 @@ class Group(Object):
         copies = (await call(self._api.vms.ForkGroup, request)).copies
         groups = [Group(self._api, copy.id, copy.name, _is_created=True) for copy in copies]
         await _all_or_none(groups, (Error(copy.error) for copy in copies if copy.error))
+        await _warn(groups, fork_warnings([member for copy in copies for member in copy.members]))
         return groups
 
     async def delete(self) -> None:
@@ -659,6 +664,16 @@ async def _all_or_none(copies: Sequence[Object], errors: Iterable[Error]) -> Non
     if error := next(iter(errors), None):
         await asyncio.gather(*(copy.__aexit__() for copy in copies))
         raise Error(f"a fork failed, so all were deleted: {error}", error.reason)
+
+
+async def _warn(copies: Sequence[Object], problems: Iterable[str]) -> None:
+    """If a filter turns the warning into an exception, the caller never gets the copies, so they are deleted."""
+    try:
+        for problem in problems:
+            warnings.warn(problem, RuntimeWarning)
+    except RuntimeWarning:
+        await asyncio.gather(*(copy.__aexit__() for copy in copies))
+        raise
 
 
 def _ms(seconds: float | None) -> int:

@@ -15,7 +15,7 @@ import {
   type UndoResponse,
 } from "./gen/forkypig/v1/history_pb.js";
 import { SnapshotService } from "./gen/forkypig/v1/snapshot_pb.js";
-import { type Vm as VmInfo, VmService, WaitFor } from "./gen/forkypig/v1/vm_pb.js";
+import { type ForkResponse, type Vm as VmInfo, VmService, WaitFor } from "./gen/forkypig/v1/vm_pb.js";
 import { REPLACE_FILE } from "./gen/replace-file.js";
 import type { Lease } from "./lease.js";
 import { type MapOptions, map } from "./map.js";
@@ -141,10 +141,14 @@ export abstract class Source implements AsyncDisposable {
     };
 
     const fork = async () => {
-      const { children } = await this.api.call(VmService.method.fork, request, { deadlineMs: START_DEADLINE_MS });
+      const forked = await this.api.call(VmService.method.fork, request, { deadlineMs: START_DEADLINE_MS });
+      const { children } = forked;
       const forks = disposable(children.map((child) => new Vm(this.api, child.id, child.name, "created")));
       const failed = children.find((child) => child.error);
-      if (!failed) return forks;
+      if (!failed) {
+        for (const problem of forkWarnings(forked)) process.emitWarning(problem, "ForkyPigWarning");
+        return forks;
+      }
 
       await forks[Symbol.asyncDispose]();
       const reason = failed.errorReason ? Reason[failed.errorReason] : undefined;
@@ -229,6 +233,19 @@ export abstract class Source implements AsyncDisposable {
    */
   apply(path: string, target: string, options: ApplyOptions = {}): Promise<ApplyResponse> {
     return apply(this.api, this.reference, path, target, options);
+  }
+}
+
+/** Describes what `fpagent fork` reports about forks that run. */
+function* forkWarnings({ children, warnings }: ForkResponse): Generator<string> {
+  yield* warnings;
+  for (const step of new Set(children.flatMap((child) => child.failedSteps))) {
+    const names = children.filter((child) => child.failedSteps.includes(step)).map((child) => child.name);
+    yield `a step has failed in ${names.slice(0, 10).join(", ")}${names.length > 10 ? " and more" : ""}: ${step}`;
+  }
+  // The two times are equal only if no guest agent was asked.
+  if (children.some((child) => child.failedSteps.length === 0 && child.readyMs === child.runningMs)) {
+    yield "no guest agent has answered, so forks may keep their parent's name, keys and random numbers";
   }
 }
 

@@ -4,7 +4,7 @@ use domain::{ImageId, Millis, Snapshot};
 use guest::sandbox::{Pairs, What};
 use hyper::StatusCode;
 use proto::v1::{
-    self, CreateVmRequest, ForkRequest, ForkedVm, set_serving_request::Change,
+    self, CreateVmRequest, ForkRequest, ForkResponse, ForkedVm, set_serving_request::Change,
     vm_service_client::VmServiceClient,
 };
 use serde::{Deserialize, Serialize};
@@ -228,7 +228,8 @@ async fn restore(
         ..ForkRequest::default()
     };
     let mut forked = change!(team.caller, VmServiceClient::fork, request).await?;
-    let sandbox = child(team, forked.children.pop().unwrap_or_default()).await?;
+    log_problems(&forked);
+    let sandbox = child(team, forked.children.pop().unwrap_or_default(), boot_disk).await?;
 
     if boot_disk {
         life::set(team, &sandbox, Change::TimeoutMs(timeout)).await?;
@@ -309,9 +310,10 @@ pub async fn fork(team: &Team, id: &str, options: Fork) -> Result<Answer, Status
     }
 
     let response = change!(team.caller, VmServiceClient::fork, request).await?;
+    log_problems(&response);
     let mut results = Vec::new();
     for forked in response.children {
-        results.push(match child(team, forked).await {
+        results.push(match child(team, forked, false).await {
             Ok(sandbox) => ForkResult::Sandbox(Box::new(team.hand_over(&sandbox).await?)),
             Err(status) => ForkResult::Error(Problem::new(
                 answer::meaning(status.code()).1,
@@ -325,10 +327,16 @@ pub async fn fork(team: &Team, id: &str, options: Fork) -> Result<Answer, Status
 }
 
 /// Returns the sandbox of a fork. A failed one is deleted, because its client never learns its id.
-async fn child(team: &Team, forked: ForkedVm) -> Result<Sandbox, Status> {
+async fn child(team: &Team, forked: ForkedVm, has_booted: bool) -> Result<Sandbox, Status> {
     let sandbox = created(team, &forked.id);
     if forked.error.is_empty() {
-        return sandbox;
+        let sandbox = sandbox?;
+        // A guest that boots shares no memory with its source, and its agent may start late.
+        if !has_booted && let Err(status) = check_identity(team, &sandbox, &forked).await {
+            life::kill(team, sandbox.vm.id).await?;
+            return Err(status);
+        }
+        return Ok(sandbox);
     }
     if let Ok(failed) = sandbox {
         life::kill(team, failed.vm.id).await?;
@@ -339,6 +347,37 @@ async fn child(team: &Team, forked: ForkedVm) -> Result<Sandbox, Status> {
         v1::Reason::HostUnfit | v1::Reason::GuestUnfit => Status::failed_precondition(forked.error),
         _ => Status::unavailable(forked.error),
     })
+}
+
+/// Fails if a fork still has its source's random numbers or machine id, because E2B's API cannot carry a warning.
+async fn check_identity(team: &Team, sandbox: &Sandbox, forked: &ForkedVm) -> Result<(), Status> {
+    for step in &forked.failed_steps {
+        let problem = format!("the sandbox did not get its own identity: {step}");
+        match step.split_once(": ") {
+            Some(("entropy" | "machine-id", _)) => {
+                return Err(Status::failed_precondition(problem));
+            }
+            // On a busy host, the guest's agent may only be late. It accepts no call before it has applied the identity.
+            Some(("agent", _)) => {
+                let call = Call::connect(&team.caller, sandbox.vm.id, "", String::new()).await;
+                call.map_err(|_| Status::unavailable(problem))?;
+            }
+            // Other steps also fail in usable guests, such as `hostname` on a read-only root.
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn log_problems(forked: &ForkResponse) {
+    let steps = forked.children.iter().flat_map(|child| &child.failed_steps);
+    for problem in forked.warnings.iter().chain(steps) {
+        tracing::warn!(
+            operation = forked.operation,
+            problem,
+            "a new sandbox has a problem"
+        );
+    }
 }
 
 fn created(team: &Team, vm: &str) -> Result<Sandbox, Status> {
