@@ -79,7 +79,7 @@ if [ "$with_all_tests" = 1 ]; then
     needed+=(faketime:faketime grub-mkimage:grub-common mcopy:mtools mkfs.vfat:dosfstools
         nft:nftables openssl:openssl rsync:rsync runc:runc sfdisk:fdisk skopeo:skopeo umoci:umoci unzip:unzip xorriso:xorriso
         /usr/lib/grub/i386-pc/boot.img:grub-pc-bin /usr/lib/grub/x86_64-efi/linux.mod:grub-efi-amd64-bin
-        /usr/share/ovmf/OVMF.fd:ovmf)
+        /usr/share/OVMF/OVMF_CODE_4M.fd:ovmf)
     # Ubuntu has Chromium only as a snap.
     [ "$(codename)" = noble ] || needed+=(chromium:chromium /usr/share/doc/fonts-inter/copyright:fonts-inter)
 fi

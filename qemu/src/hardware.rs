@@ -190,8 +190,10 @@ pub enum Device {
     /// Linux polls the missing ports for two seconds during each boot, which causes 20,000 exits to QEMU.
     Rtc,
     /// UEFI firmware instead of a BIOS, for a `q35` that boots from its disk. The firmware keeps its variables in the
-    /// guest's memory, so they belong to snapshots.
+    /// guest's memory, so they end with the process. Only for clusters with nodes of 0.7.0, and in their snapshots.
     Uefi,
+    /// UEFI firmware that keeps its variables in flash memory, which QEMU writes to a file of the VM.
+    UefiFlash,
     /// Tells the guest's kernel that it is a copy. Linux 5.18 and newer then seeds its random numbers again, also
     /// without an agent in the guest. Only for guests that boot with firmware, which reserves memory for it.
     Generation,
@@ -232,9 +234,13 @@ pub enum Device {
     SeedDrive,
 }
 
-/// The UEFI firmware, in the package `ovmf` of Debian and Ubuntu. Its size differs between their releases, and QEMU
-/// loads a snapshot only with firmware of the same size.
-pub const UEFI_FIRMWARE: &str = "/usr/share/ovmf/OVMF.fd";
+/// The firmware of [`Device::Uefi`], in the package `ovmf` of Debian and Ubuntu. Its size differs between their releases,
+/// and QEMU loads a snapshot only with firmware of the same size.
+pub(crate) const UEFI_FIRMWARE: &str = "/usr/share/ovmf/OVMF.fd";
+/// The firmware of [`Device::UefiFlash`], in the same package. It has the same size in all releases.
+pub(crate) const UEFI_CODE: &str = "/usr/share/OVMF/OVMF_CODE_4M.fd";
+/// The variables with which a new VM starts.
+pub(crate) const UEFI_DEFAULTS: &str = "/usr/share/OVMF/OVMF_VARS_4M.fd";
 
 /// The name of a screen is this and its size.
 const SCREEN_PREFIX: &str = "screen-";
@@ -261,6 +267,7 @@ impl Device {
             Self::Pit,
             Self::Rtc,
             Self::Uefi,
+            Self::UefiFlash,
             Self::Generation,
             Self::AppLayerDisk,
             Self::Balloon,
@@ -294,6 +301,7 @@ impl Device {
             Self::Pit => "isa-pit",
             Self::Rtc => "mc146818rtc",
             Self::Uefi => "ovmf",
+            Self::UefiFlash => "ovmf-flash",
             Self::Generation => "vmgenid",
             Self::AppLayerDisk => "virtio-blk-shelf",
             Self::Balloon => "virtio-balloon",
@@ -339,7 +347,17 @@ impl Device {
             | Self::MemorySlots
             | Self::Pit
             | Self::Rtc
-            | Self::Uefi => Vec::new(),
+            | Self::Uefi
+            | Self::UefiFlash => Vec::new(),
+        }
+    }
+
+    /// The files of the package `ovmf` that a host needs for this device.
+    pub fn uefi_files(self) -> &'static [&'static str] {
+        match self {
+            Self::Uefi => &[UEFI_FIRMWARE],
+            Self::UefiFlash => &[UEFI_CODE, UEFI_DEFAULTS],
+            _ => &[],
         }
     }
 }

@@ -197,6 +197,9 @@ pub fn image(sha256: &str) -> String {
 /// Name of the descriptor of the disk for layers, in a VM's folder.
 pub(crate) const LAYER_DISK: &str = "shelf.vmdk";
 
+/// Name of the file with UEFI's variables, in a VM's folder.
+pub(crate) const UEFI_VARIABLES: &str = "uefi-variables";
+
 /// Path of a layer, relative to the data directory.
 pub fn layer(name: &DiskLayerName) -> String {
     format!("layers/{}.qcow2", name.0)

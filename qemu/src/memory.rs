@@ -437,6 +437,20 @@ impl MainMemory {
         read_blocks(&self.process, &self.others, Vec::new())
     }
 
+    /// Reads one of those blocks. Fails unless the machine has it, with a length of `bytes`.
+    pub(crate) fn block(&self, name: &str, bytes: usize) -> io::Result<Vec<u8>> {
+        let mut blocks = self.others.iter();
+        let found = blocks.find(|ram| ram.block.name == name && ram.block.used == bytes as u64);
+        let found = found.ok_or_else(|| {
+            io::Error::other(format!("QEMU has no memory block {name} of {bytes} bytes"))
+        })?;
+
+        let mut content = vec![0; bytes];
+        self.process
+            .read(&mut [(found.address, &mut content[..])])?;
+        Ok(content)
+    }
+
     /// Address of main memory in the process.
     pub fn address(&self) -> u64 {
         self.main.address

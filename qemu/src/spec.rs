@@ -8,7 +8,7 @@
 use serde_json::{Value, json};
 
 use crate::{
-    hardware::{Accelerator, Device, Hardware, UEFI_FIRMWARE},
+    hardware::{Accelerator, Device, Hardware, UEFI_CODE, UEFI_FIRMWARE},
     layer_disk,
     screen::Resolution,
 };
@@ -47,6 +47,9 @@ pub const SEED: &str = "seed";
 pub(crate) const NO_SEED: &str = "no-seed";
 /// Id of the device and of the block node of [`CommandLine::cdrom`].
 const CDROM: &str = "cdrom";
+/// Names of the block nodes of a [`Device::UefiFlash`].
+const CODE_NODE: &str = "uefi-code";
+const VARIABLES_NODE: &str = "uefi-variables";
 
 /// Name in the guest of the serial port for Forky Pig's agent.
 pub const PORT: &str = "org.forkypig.agent";
@@ -153,6 +156,8 @@ pub struct CommandLine<'a> {
     pub seed: Option<String>,
     /// Path of the qcow2 file with the content of a CD.
     pub cdrom: Option<String>,
+    /// Path of the file with the variables of a [`Device::UefiFlash`].
+    pub uefi_variables: Option<String>,
     /// Network configuration, for machines with a network card.
     pub network: NetworkLine,
     /// Whether the kernel may merge equal pages of guest memory. QEMU's default is yes.
@@ -207,10 +212,14 @@ impl Arguments {
 
         self.push("name", escape_commas(line.name));
         let merge = if line.merge_memory { "on" } else { "off" };
+        let flash = match line.uefi_variables {
+            Some(_) => format!(",pflash0={CODE_NODE},pflash1={VARIABLES_NODE}"),
+            None => String::new(),
+        };
         self.push(
             "machine",
             format!(
-                "{},memory-backend={MAIN_MEMORY},mem-merge={merge}{}",
+                "{},memory-backend={MAIN_MEMORY},mem-merge={merge}{}{flash}",
                 hardware.machine.name(),
                 hardware.machine.properties(&hardware.devices)
             ),
@@ -283,6 +292,14 @@ impl Arguments {
         }
         if line.hardware.devices.contains(&Device::AppLayerDisk) {
             self.push("blockdev", layer_disk::empty_node().to_string());
+        }
+
+        if let Some(path) = &line.uefi_variables {
+            let code = json!({"driver": "file", "node-name": CODE_NODE, "filename": UEFI_CODE, "read-only": true});
+            let variables =
+                json!({"driver": "file", "node-name": VARIABLES_NODE, "filename": path});
+            self.push("blockdev", code.to_string());
+            self.push("blockdev", variables.to_string());
         }
     }
 
@@ -393,7 +410,8 @@ fn devices(line: &CommandLine<'_>) -> Vec<Value> {
             | Device::MemorySlots
             | Device::Pit
             | Device::Rtc
-            | Device::Uefi => {}
+            | Device::Uefi
+            | Device::UefiFlash => {}
         }
     }
 

@@ -59,6 +59,8 @@ pub enum NoCopy {
     Off,
     #[error("the guest has a generation ID, which only a load renews")]
     GenerationId,
+    #[error("a copy would write to the source's UEFI variables")]
+    UefiVariables,
     #[error("this agent has not captured the snapshot")]
     NoServer,
     #[error("the source has a memory limit, or was started with another QEMU, agent or settings")]
@@ -165,6 +167,8 @@ impl ForkServers {
             Err(NoCopy::Off)
         } else if hardware.devices.contains(&Device::Generation) {
             Err(NoCopy::GenerationId)
+        } else if hardware.devices.contains(&Device::UefiFlash) {
+            Err(NoCopy::UefiVariables)
         } else {
             Ok(())
         }

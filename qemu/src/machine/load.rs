@@ -9,7 +9,7 @@ use super::{
     copy,
     errors::{LoadProblem, MachineError, in_thread, system},
     instance::{Instance, log_tail},
-    size,
+    size, uefi,
 };
 use crate::{
     bases::Bases,
@@ -85,7 +85,8 @@ impl Loader {
         let (blocks, started) = tokio::join!(biased; vm.qmp.run(QueryRamblock), starting);
         started?;
         let memory = MainMemory::open(vm.process_memory().await?, &blocks?.human_readable_text);
-        self.memory = Some(memory.map_err(system("cannot open the guest's memory"))?);
+        let memory = memory.map_err(system("cannot open the guest's memory"))?;
+        let memory = self.memory.insert(memory);
 
         // Saved while QEMU loads. Until then, the operation or the snapshot keeps the files of the memory.
         vm.save_record()?;
@@ -100,6 +101,9 @@ impl Loader {
 
         if vm.has_device(Device::MemorySlots) {
             vm.grant = Some(size::load_grant(vm).await?);
+        }
+        if vm.has_device(Device::UefiFlash) {
+            uefi::save_loaded(&vm.dir, memory)?;
         }
         if is_loaded && vm.supports.set_active && !vm.record.layers.is_empty() {
             activate_disk(&vm.qmp).await?;

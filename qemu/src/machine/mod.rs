@@ -33,6 +33,7 @@ mod spawn;
 mod start;
 pub mod starter;
 pub mod trial;
+mod uefi;
 
 use std::{collections::BTreeSet, os::fd::OwnedFd, sync::Arc, time::Duration};
 

@@ -3,6 +3,7 @@
 use super::{
     Engine,
     errors::{MachineError, in_thread, system},
+    uefi,
 };
 use crate::{
     names::{DiskLayerName, VmName},
@@ -24,9 +25,10 @@ pub async fn freeze_disk(
         return Ok(None);
     };
     let layers = record.layers_with_next();
-    if layers.is_empty() {
+    let Some(top) = layers.first() else {
         return Ok(Some(layers));
-    }
+    };
+    uefi::append_to_layer(&dir, engine.layout.layer(top)).await?;
 
     engine.overlays.prepare(disk_bytes).await?;
     engine.overlays.create(next, disk_bytes, record.user)?;

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     confinement::{COPYABLE_VARIABLE, Rights, add_descriptor, ensure_no_writers},
     disk,
-    hardware::{Accelerator, Device},
+    hardware::{Accelerator, Device, UEFI_CODE},
     kvm,
     layout::{self, SocketPath, VmDir},
     loan::{Loan, Mode},
@@ -154,6 +154,10 @@ fn rights(engine: &Engine, dir: &VmDir, launch: &Launch) -> Rights {
     let mut read_only: Vec<String> = disk.collect();
     read_only.extend(launch.seed.as_ref().map(|_| dir.seed_for_qemu()));
     read_only.extend(launch.cdrom.as_deref().map(layout::image));
+    if let Some(variables) = uefi_variables(dir, launch) {
+        read_only.push(UEFI_CODE.to_owned());
+        loans.push(Loan::once(variables, Mode::ReadWrite));
+    }
     if let Start::Boot { kernel, initrd, .. } = &launch.start {
         read_only.push(kernel.clone());
         read_only.extend(initrd.clone());
@@ -180,6 +184,11 @@ fn rights(engine: &Engine, dir: &VmDir, launch: &Launch) -> Rights {
     }
 }
 
+fn uefi_variables(dir: &VmDir, launch: &Launch) -> Option<String> {
+    let has_flash = launch.hardware.devices.contains(&Device::UefiFlash);
+    has_flash.then(|| dir.file_for_qemu(layout::UEFI_VARIABLES))
+}
+
 fn arguments(engine: &Engine, dir: &VmDir, launch: &Launch) -> Vec<String> {
     let hardware = &launch.hardware;
     let has_group_card = hardware.devices.contains(&Device::GroupNetwork);
@@ -191,6 +200,7 @@ fn arguments(engine: &Engine, dir: &VmDir, launch: &Launch) -> Vec<String> {
         disk: &launch.disk_chain(),
         seed: launch.seed.as_ref().map(|_| dir.seed_for_qemu()),
         cdrom: launch.cdrom.as_deref().map(layout::image),
+        uefi_variables: uefi_variables(dir, launch),
         network: launch.network,
         merge_memory: engine.merge_memory,
         can_overcommit: !os::memory_limit::is_overcommit_forbidden(),

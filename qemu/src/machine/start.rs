@@ -23,6 +23,7 @@ use super::{
     load::{Loader, map_ahead},
     seed, size,
     spawn::{PORT_SOCKET, Sockets, VOLUME_SOCKET, spawn},
+    uefi,
 };
 use crate::{
     confinement,
@@ -266,6 +267,9 @@ async fn create_files(
         seed::write(dir, seed, launch.user)?;
     }
     initrd::prepare(&engine.layout, dir, launch).await?;
+    if launch.hardware.devices.contains(&Device::UefiFlash) {
+        uefi::prepare(&engine.layout, dir, launch).await?;
+    }
 
     remove_if_there(&dir.page_file()).map_err(system("cannot remove an earlier page file"))?;
     // Output of an earlier boot must not appear as the cause of a later failure.

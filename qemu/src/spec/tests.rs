@@ -35,6 +35,7 @@ fn line(hardware: &Hardware) -> CommandLine<'_> {
         },
         seed: None,
         cdrom: None,
+        uefi_variables: None,
         merge_memory: false,
         can_overcommit: true,
         fds: Descriptors {

@@ -66,5 +66,6 @@ mod starved;
 mod templates;
 mod terminal;
 mod transfers;
+mod uefi;
 mod volumes;
 mod web_console;

@@ -8,9 +8,10 @@ use domain::{
     Nested, Network, PlainHardware, State, Vm, VmSpec,
     compatible::{self, Misfit},
     cpu_model,
+    features::RELEASE_0_8,
 };
 use qemu::{
-    hardware::{self, Device, GuestFeatures, Hardware, MachineType, UEFI_FIRMWARE},
+    hardware::{self, Device, GuestFeatures, Hardware, MachineType},
     memory_slots::{self, GuestSize},
     program::{Program, Wanted},
     screen::Resolution,
@@ -36,10 +37,12 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
         hardware.devices.push(Device::Generation);
     }
     if image.firmware == Some(Firmware::Uefi) {
-        if !Path::new(UEFI_FIRMWARE).exists() {
-            return Err(Incompatible::NoUefi);
-        }
-        hardware.devices.push(Device::Uefi);
+        // A node of 0.7.0 cannot load a snapshot with the flash memory.
+        hardware.devices.push(if state.has_feature(RELEASE_0_8) {
+            Device::UefiFlash
+        } else {
+            Device::Uefi
+        });
     }
     // Last, so that network cards keep the addresses, and thus the names, that guests from old images have stored.
     if [Device::Disk, Device::Port]
@@ -300,6 +303,11 @@ fn check_devices(
     devices: &[Device],
     program: &Program,
 ) -> Result<(), Incompatible> {
+    let mut uefi_files = devices.iter().flat_map(|device| device.uefi_files());
+    if !uefi_files.all(|file| Path::new(file).exists()) {
+        return Err(Incompatible::NoUefi);
+    }
+
     match program.missing_driver(machine, devices) {
         Some(driver) => Err(Incompatible::Device(driver)),
         None => Ok(()),
