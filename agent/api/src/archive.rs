@@ -16,6 +16,7 @@ use control::builds::{
 };
 use domain::names;
 use futures::StreamExt as _;
+use gateway::digests::DIGEST_QUERY;
 use proto::{
     peer::worker_job::Work,
     rpc::Answers,
@@ -141,8 +142,13 @@ impl ArchiveService for ArchiveApi {
     ) -> Result<Answers<PullImageResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let user = user_for(&by.owner, role(&request).and_then(requester).as_ref());
-        let request = request.into_inner();
+        let mut request = request.into_inner();
         audit::about(|| format!("image from {}", request.reference));
+        if let Some(reference) = request.reference.strip_suffix(DIGEST_QUERY) {
+            check_reference(reference)?;
+            request.reference = reference.to_owned();
+            return Ok(self.puller.digest(user, request).await?);
+        }
         check_reference(&request.reference)?;
 
         let answers = self.puller.pull(by, user, request, deadline).await?;

@@ -18,7 +18,12 @@ use proto::{
 };
 
 use crate::{
-    cluster::CALL_TIMEOUT, import, pull::ImagePull, snapshots::registry, template, work::refused,
+    cluster::CALL_TIMEOUT,
+    import,
+    pull::ImagePull,
+    snapshots::registry,
+    template,
+    work::{Work as WorkFolder, refused},
 };
 
 /// Reads a job from the socket of the agent, and answers with its result.
@@ -78,15 +83,22 @@ async fn carry_out(job: WorkerJob, result: &mut WorkerResult) -> Result<(), Fail
     Ok(())
 }
 
-/// Returns the id of the image.
+/// Returns the id of the image. A job without the guest's files imports nothing, and returns the registry's digest.
 async fn pull_image(reach: &Reach, job: PullImageJob) -> Result<String, Failure> {
     let request = job.request.unwrap_or_default();
+    let pull = Pull {
+        login: job_login(request.login),
+        ..import::pull(&job.mirrors, request.refresh)
+    };
+    if job.guest.is_empty() {
+        let folder = WorkFolder::new()?;
+        let digest = pull.digest(&request.reference, folder.scratch()).await;
+        return digest.map_err(import::advised);
+    }
+
     let pull = ImagePull {
         location: Location::Registry(request.reference),
-        pull: Pull {
-            login: job_login(request.login),
-            ..import::pull(&job.mirrors, request.refresh)
-        },
+        pull,
         guest: job.guest.as_ref(),
         owner: "",
     };

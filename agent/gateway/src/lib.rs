@@ -11,6 +11,7 @@ mod body;
 mod caller;
 mod connect;
 mod console;
+pub mod digests;
 mod draining;
 mod e2b;
 pub mod fuzzing;

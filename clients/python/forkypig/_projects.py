@@ -104,6 +104,12 @@ class Inputs:
         files = self.sources.digest(self.sources.needed)
         return hashlib.sha256(json.dumps([recipe, images, settings, files]).encode()).hexdigest()
 
+    def tagged_images(self) -> list[str]:
+        """Returns the images that a build gets from registries by their tags."""
+        remote = {name for name in self.sources.images if not _find_image_once(name)}
+        built = {service.get("image") for service in self.services.values() if "build" in service}
+        return sorted(name for name in remote | self.sources.pulled_images if "@" not in name and name not in built)
+
 
 def read(project: Project) -> Inputs:
     folder = Path(project.folder).resolve(strict=True) if project.folder else Path(_NO_FOLDER)
@@ -145,15 +151,15 @@ def _read_dockerfile(project: Dockerfile, folder: Path) -> Inputs:
 
 
 async def build(
-    api: Api, project: Project, template: str, *, tag: str = "", logins: Logins | None = None, lease: str = "",
-    skip_cache: bool = False, progress: Progress | None = None,
+    api: Api, project: Project, template: str, *, tags: Sequence[str] = (), logins: Logins | None = None,
+    lease: str = "", skip_cache: bool = False, progress: Progress | None = None,
 ) -> str:
     """Returns the id of the snapshot. The build ends with the call, and at the latest with `lease`."""
     inputs = await asyncio.to_thread(read, project)
     _announce(inputs)
 
     create = template_pb2.CreateBuildRequest(
-        template=template, tags=[tag] if tag else [], cpus=project.cpus, memory_bytes=project.memory_mib << 20,
+        template=template, tags=tags, cpus=project.cpus, memory_bytes=project.memory_mib << 20,
         free_bytes=project.disk_mib << 20,
     )
     start = template_pb2.StartBuildRequest(project=inputs.recipe, ready_command=project.ready, skip_cache=skip_cache)

@@ -44,6 +44,8 @@ class Sources:
         """The files, directories and links that the project names."""
         self.absent: list[str] = []
         self.images: set[str] = set()
+        self.pulled_images: set[str] = set()
+        """Images that come from their registries even if the user's Docker has them."""
         self.is_in_place = False
         """Whether a path would lead elsewhere if the directory moved. All files then keep their paths in the guest."""
         self._exclude = exclude

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from . import _egress, _projects, _sandbox, aio
+from . import _digests, _egress, _projects, _sandbox, aio
 from ._api import call
 from ._egress import Egress
 from ._projects import Compose, Inputs, Logins, Project
@@ -29,10 +29,12 @@ _KEPT_SECONDS = 7 * 24 * 3600
 """How long a warm snapshot stays after its last use, and a trial's final state after its end."""
 _QUEUE_SECONDS = 300
 _RETRY_SECONDS = 5
+_MAX_IMAGES = 63
+"""A snapshot has at most 64 tags."""
 
 _log = logging.getLogger("forkypig")
-_failed: dict[str, BuildError] = {}
-"""By the template and its tag. Otherwise each waiting trial would repeat the failing step."""
+_failed: dict[tuple[str, ...], BuildError] = {}
+"""By the template and its tags. Otherwise each waiting trial would repeat the failing step."""
 _rebuilt: set[str] = set()
 _sandboxes: dict[str, dict[str, Sandbox]] = {}
 """By the id of the warm snapshot. All its forks have the same services, users and directories."""
@@ -41,8 +43,10 @@ _sandboxes: dict[str, dict[str, Sandbox]] = {}
 class Trial:
     """One fork. It has a lease of its own, so it ends by itself if this process does."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, run: str) -> None:
+        """The trials of one `run` share what the registries have said about their images."""
         self.name = name
+        self._run = run
         self.sandboxes: dict[str, Sandbox] = {}
         """By the name of their service. A VM without Docker has one, with an empty name."""
         self._cluster = aio.Cluster()
@@ -144,18 +148,29 @@ class Trial:
         await self._cluster.close()
 
     async def _warm(self, template: str, inputs: Inputs, rebuild: bool) -> str:
-        """Returns the id of the warm snapshot. A lock lets one trial of all processes build it."""
+        """Returns the id of the warm snapshot. A lock lets one trial of all processes build it.
+
+        The snapshot has the digest of the inputs as a tag, and a further tag for each image. A snapshot whose image was
+        replaced keeps only that image's tag, and expires a week after its last use.
+        """
         digest = (await asyncio.to_thread(inputs.digest))[:24]
         reference = f"{template}:{digest}"
+        images = (await asyncio.to_thread(inputs.tagged_images))[:_MAX_IMAGES]
+        logins = _logins()
         has_lock = False
         while True:
+            tags = _tags(digest, await _digests.fingerprints(self._api, self._run, images, logins, refresh=False))
+            # Another run may have built a newer image than this one knows of, so a build needs a fresh answer.
+            if has_lock and (template, *tags) not in _failed and not await self._find(template, tags):
+                tags = _tags(digest, await _digests.fingerprints(self._api, self._run, images, logins, refresh=True))
+
             must_rebuild = rebuild and reference not in _rebuilt
-            if reference in _failed:
-                raise BuildError(str(_failed[reference]))
-            if not must_rebuild and (snapshot := await self._find(reference)):
+            if failure := _failed.get((template, *tags)):
+                raise BuildError(str(failure))
+            if not must_rebuild and (snapshot := await self._find(template, tags)):
                 break
             if has_lock:
-                snapshot = await self._build(template, digest, inputs.project, must_rebuild)
+                snapshot = await self._build(template, tags, inputs.project, must_rebuild)
                 break
             has_lock = await self._lock(f"warm-{digest}")
 
@@ -165,7 +180,9 @@ class Trial:
             await self._lock("")
         return snapshot
 
-    async def _find(self, reference: str) -> str | None:
+    async def _find(self, template: str, tags: list[str]) -> str | None:
+        """Returns the usable snapshot that has all of `tags`."""
+        reference, *others = (f"{template}:{tag}" for tag in tags)
         try:
             found = await call(self._api.snapshots.GetSnapshot, snapshot_pb2.GetSnapshotRequest(snapshot=reference))
         except Error as error:
@@ -174,7 +191,7 @@ class Trial:
             raise
         # For example, a new QEMU may not load it.
         is_usable = found.loadable_from_store or set(found.nodes) - set(found.unsuitable_nodes)
-        return found.id if is_usable else None
+        return found.id if is_usable and set(others) <= set(found.tags) else None
 
     async def _lock(self, name: str) -> bool:
         """Waits a while for a lock. An empty name releases it."""
@@ -186,19 +203,19 @@ class Trial:
             raise
         return True
 
-    async def _build(self, template: str, digest: str, project: Project, skip_cache: bool) -> str:
+    async def _build(self, template: str, tags: list[str], project: Project, skip_cache: bool) -> str:
         _log.info("building %s; `fpagent template builds` shows it", template)
         build = partial(
-            _projects.build, self._api, project, template, tag=digest, logins=_logins(), lease=self._lease,
+            _projects.build, self._api, project, template, tags=tags, logins=_logins(), lease=self._lease,
             skip_cache=skip_cache, progress=_log.debug,
         )
         try:
             snapshot = await _when_room(build)
         except BuildError as error:
-            _failed[f"{template}:{digest}"] = error
+            _failed[(template, *tags)] = error
             raise
         if skip_cache:
-            _rebuilt.add(f"{template}:{digest}")
+            _rebuilt.add(f"{template}:{tags[0]}")
         return snapshot
 
     async def _fork(self, snapshot: str, egress: Egress | None) -> aio.Vm:
@@ -225,6 +242,10 @@ async def _when_room(work: Callable[[], Awaitable[T]]) -> T:
                 _log.warning("waiting for capacity: %s", error)
             has_warned = True
         await asyncio.sleep(_RETRY_SECONDS)
+
+
+def _tags(digest: str, fingerprints: list[str]) -> list[str]:
+    return [digest, *(f"{digest}-{fingerprint}" for fingerprint in fingerprints)]
 
 
 def _valid_name(name: str) -> str:

@@ -75,7 +75,7 @@ class Environment(BaseEnvironment):
         )
 
     async def start(self, force_build: bool) -> None:
-        self._trial = Trial(self.session_id)
+        self._trial = Trial(self.session_id, run=str(self.trial_paths.trial_dir.parent))
         try:
             inputs = await asyncio.to_thread(read, self._project(force_build))
             egress = _egress(self.network_policy)

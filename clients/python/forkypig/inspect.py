@@ -65,7 +65,8 @@ class Provider(SandboxEnvironment):
         inputs = await asyncio.to_thread(_inputs, config, metadata)
         default = _default_service(inputs)
         active = sample_active()
-        trial = Trial(f"{task_name:.24}-{active.sample.id}-{active.epoch}" if active else task_name)
+        name = f"{task_name:.24}-{active.sample.id}-{active.epoch}" if active else task_name
+        trial = Trial(name, run=active.eval_id if active else "")
         # As with Docker, only a Compose file can give a sandbox a network.
         await trial.start(task_name, inputs, egress=None if isinstance(inputs.project, Compose) else Egress("none"))
         if default not in trial.sandboxes:

@@ -27,6 +27,9 @@ class Relay(socketserver.BaseRequestHandler):
                 for digest in re.findall(rb"^GET /v2/\S+/blobs/(\S+)", piece):
                     self.server.downloads[digest] += 1
                     self.server.before_download()
+                self.server.manifests += re.findall(rb"^(GET|HEAD) /v2/\S+/manifests/", piece)
+                if self.server.is_silent:
+                    continue
                 if self.server.is_public and source is self.request:
                     piece = piece.replace(b" HTTP/1.1\r\n", b" HTTP/1.1\r\nAuthorization: Basic %b\r\n" % LOGIN)
                 peers[source].sendall(piece)
@@ -37,11 +40,14 @@ class Images(socketserver.ThreadingTCPServer):
 
     daemon_threads = True
     is_public = False
+    is_silent = False
 
     def __init__(self, folder):
         super().__init__(("127.0.0.1", 0), Relay)
         self.folder = folder
         self.downloads = Counter()
+        self.manifests = []
+        """The method of each request for a manifest."""
         self.before_download = lambda: None
 
     def layer(self, script):

@@ -207,3 +207,14 @@ fn a_container_image_is_built_once_for_all_sandboxes_that_name_it() -> anyhow::R
     );
     wait_until_nothing_is_left(&gateways)
 }
+
+#[test]
+fn sandboxes_and_trials_follow_a_tag_that_moves() -> anyhow::Result<()> {
+    let (gateways, registry) = start(1)?;
+    assert!(
+        pytest(&gateways, &registry, "test_moved_tags.py")
+            .status()?
+            .success()
+    );
+    wait_until_nothing_is_left(&gateways)
+}

@@ -11,7 +11,7 @@ use control::builds::{
 use domain::{Actor, State, names};
 use futures::{StreamExt as _, stream};
 use proto::{
-    peer::WorkerResult,
+    peer::{WorkerResult, worker_job::Work},
     rpc::Answers,
     v1::{self, PullImageRequest, PullImageResponse},
 };
@@ -26,6 +26,8 @@ use trust::authority::User;
 use crate::{cluster_access::ClusterAccess, convert, errors::ApiError, parts::from_node};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time limit for a query for a digest. Its caller is about to use a template that exists.
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Number of lines that may wait for a slow caller.
 const BUFFERED_LINES: usize = 256;
 
@@ -66,6 +68,32 @@ impl ImagePuller {
         Ok(ReceiverStream::new(progress).chain(result).boxed())
     }
 
+    /// Answers a [`gateway::digests::DIGEST_QUERY`]. A worker asks, so that the owner's egress limit applies.
+    pub(super) async fn digest(
+        &self,
+        user: User,
+        request: PullImageRequest,
+    ) -> Result<Answers<PullImageResponse>, ApiError> {
+        let (lines, _keeps_worker) = mpsc::channel(1);
+        let puller = self.clone();
+        let work = self.builds.digest_query(request);
+        let asking = async move { puller.run_worker(&user, work, &lines).await };
+        let task = self.tasks.spawn_on(asking, &self.builds.workers.runtime);
+
+        let ended = timeout(DIGEST_TIMEOUT, task).await;
+        let ended = ended.map_err(|_| failed("the registry has not answered in time"))?;
+        let result = ended.map_err(failed)?.map_err(failed)?;
+        if result.image.is_empty() {
+            return Err(failed(result.error));
+        }
+
+        let image = v1::Image {
+            id: result.image,
+            ..v1::Image::default()
+        };
+        Ok(stream::iter([Ok(last_answer(image))]).boxed())
+    }
+
     /// The owner's newest image of a reference, unless only offline nodes have it.
     fn known(&self, state: &State, by: &Actor, reference: &str) -> Option<v1::Image> {
         let prefix = NamePrefix::of_reference(reference);
@@ -89,7 +117,7 @@ impl ImagePuller {
         lines: &Sender,
     ) -> Result<v1::Image, ApiError> {
         let result = self
-            .run_worker(user, request, lines)
+            .run_worker(user, self.builds.image_pull(request), lines)
             .await
             .map_err(failed)?;
         if result.image.is_empty() {
@@ -104,7 +132,7 @@ impl ImagePuller {
     async fn run_worker(
         &self,
         user: &User,
-        request: PullImageRequest,
+        work: Work,
         lines: &Sender,
     ) -> io::Result<WorkerResult> {
         let workers = &self.builds.workers;
@@ -112,7 +140,6 @@ impl ImagePuller {
         let path = folder.path().join("log");
         let log = BuildLog::create(&path)?;
 
-        let work = self.builds.image_pull(request);
         let mut running = pin!(workers.run(user, work, Vec::new(), &log, lines.closed()));
         let mut offset = 0;
         loop {

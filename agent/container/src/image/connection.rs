@@ -239,6 +239,21 @@ impl Connection {
         Ok(document)
     }
 
+    /// Returns the digest of the image's manifest or index. Docker Hub does not count a `HEAD` request as a pull.
+    pub async fn digest(&self) -> Result<String, ImageError> {
+        let request = Request {
+            header: Some((header::ACCEPT, DOCUMENT_TYPES.join(", "))),
+            ..self.request(Method::HEAD, &format!("manifests/{}", self.version()))
+        };
+        let answer = self.send(&request).await?;
+
+        let stated = answer.headers().get("docker-content-digest");
+        match stated.and_then(|value| value.to_str().ok()) {
+            Some(stated) if stated.starts_with(digest::PREFIX) => Ok(stated.to_owned()),
+            _ => Ok(digest::of(&self.document(self.version()).await?)),
+        }
+    }
+
     /// Returns a successful answer. Waits while the registry is busy.
     pub async fn send(&self, request: &Request) -> Result<Response, ImageError> {
         let answer = self

@@ -51,13 +51,16 @@ pub(super) struct Registry {
     connection: OnceCell<Connection>,
 }
 
+impl Pull {
+    /// Returns the digest that a reference stands for now, at the source from which it would be pulled.
+    pub async fn digest(&self, reference: &str, scratch: &Scratch) -> Result<String, ImageError> {
+        let registry = Registry::new(reference, self, scratch)?;
+        registry.fetch(Connection::digest).await
+    }
+}
+
 impl Registry {
-    /// Returns also the image's manifest or index.
-    pub async fn open(
-        reference: &str,
-        pull: &Pull,
-        scratch: &Scratch,
-    ) -> Result<(Self, Vec<u8>), ImageError> {
+    fn new(reference: &str, pull: &Pull, scratch: &Scratch) -> Result<Self, ImageError> {
         let cache = Cache::of_user("images").or_else(|error| {
             (pull.warn)("downloads are not kept", &error);
             Cache::open(&scratch.folder().join("cache"))
@@ -71,14 +74,22 @@ impl Registry {
             connection: OnceCell::new(),
             is_skipped: AtomicBool::new(false),
         });
-        let registry = Self {
+        Ok(Self {
             image,
             pull: pull.clone(),
             cache: cache?,
             mirrors: mirrors.collect(),
             connection: OnceCell::new(),
-        };
+        })
+    }
 
+    /// Returns also the image's manifest or index.
+    pub async fn open(
+        reference: &str,
+        pull: &Pull,
+        scratch: &Scratch,
+    ) -> Result<(Self, Vec<u8>), ImageError> {
+        let registry = Self::new(reference, pull, scratch)?;
         let key = registry.image.whole();
         if !pull.refreshes
             && let Some(top) = registry.cache.document(&key)

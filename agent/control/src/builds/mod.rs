@@ -144,6 +144,15 @@ impl Builds {
         })
     }
 
+    /// The work of asking for the digest of a container image. It needs none of the guest's files.
+    pub fn digest_query(&self, request: PullImageRequest) -> Work {
+        Work::PullImage(PullImageJob {
+            request: Some(request),
+            mirrors: self.workers.mirrors.clone(),
+            guest: String::new(),
+        })
+    }
+
     async fn keep_lease(&self, build: &Build) -> Infallible {
         loop {
             sleep(RENEWAL).await;

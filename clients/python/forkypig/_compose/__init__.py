@@ -46,6 +46,8 @@ def add_project(sources: Sources, shell: Shell, names: Sequence[str], profiles: 
             _add_contexts(sources, service["build"])
         elif (service.get("pull_policy") or "missing") in _LOCAL_FIRST:
             sources.images.update(texts(service.get("image")))
+        else:
+            sources.pulled_images.update(texts(service.get("image")))
     return services
 
 
@@ -94,5 +96,5 @@ def _add_contexts(sources: Sources, build: dict[str, Any]) -> None:
     text = field(build, "dockerfile_inline") or sources.read(file)
     ignores = texts([sources.read_optional(one) for one in (Path(f"{file}.dockerignore"), context / ".dockerignore")])
     sources.add_context(context, ignores[0] if ignores else "", _dockerfiles.sources(text))
-    if str(build.get("pull")).lower() != "true":
-        sources.images.update(_dockerfiles.images(text, build["args"]))
+    images = sources.pulled_images if str(build.get("pull")).lower() == "true" else sources.images
+    images.update(_dockerfiles.images(text, build["args"]))

@@ -1,23 +1,27 @@
-//! Builds a template of a container image when the first sandbox asks for it.
+//! Builds a template of a container image when the first sandbox asks for it, and again when the image's tag has moved.
+//!
+//! Beside `default`, the template has a tag with the image's digest, such as `digest-sha256-…`. That tag is removed before
+//! the next build. The old version so loses its last tag to the new one, and expires like any replaced template.
 
 use std::{sync::Arc, time::Duration};
 
-use domain::{Build, BuildId, BuildState, Millis, State};
+use domain::{Build, BuildId, BuildState, DEFAULT_TAG, Millis, Snapshot, State};
 use guest::sandbox::Pairs;
 use proto::v1::{
-    CreateBuildRequest, StartBuildRequest, start_build_request::Base,
+    CreateBuildRequest, DeleteTemplateRequest, StartBuildRequest, start_build_request::Base,
     template_service_client::TemplateServiceClient,
 };
 use ring::digest::{SHA256, digest};
-use tokio::time::timeout;
-use tonic::Status;
+use tokio::time::{Instant, timeout_at};
+use tonic::{Code, Status};
 
-use crate::{agent::retry, body::invalid, caller::change, e2b::team::Team};
+use crate::{agent::retry, body::invalid, caller::change, digests, e2b::team::Team};
 
 /// The template that E2B's clients send if their user names none.
 const DEFAULT_TEMPLATE: &str = "base";
 const IMAGE_KEY: &str = "forkypig.image";
 const WAIT_KEY: &str = "forkypig.buildSeconds";
+const DIGEST_TAG: &str = "digest-";
 /// How long a request waits for the build by default. Its client gives up after 60 s.
 const WAIT_SECONDS: u32 = 45;
 /// How long requests get the error of a failed build, before one starts another.
@@ -54,7 +58,7 @@ fn is_picture(value: &str) -> bool {
         || value.contains([' ', ';'])
 }
 
-/// Returns the name of the caller's template of `image`, once that exists.
+/// Returns the name of the caller's template of `image`, once that exists and is up to date.
 pub async fn template_of(team: &Team, image: &str, metadata: &Pairs) -> Result<String, Status> {
     let seconds = metadata
         .get(WAIT_KEY)
@@ -63,16 +67,43 @@ pub async fn template_of(team: &Team, image: &str, metadata: &Pairs) -> Result<S
         seconds.map_err(|_| invalid(format_args!("the metadata {WAIT_KEY} must be a number")))?;
 
     let name = name_of(image);
-    let state = team.caller.agent.latest().await?;
-    if state
-        .versions(&team.caller.user.owner, &name)
-        .any(|version| !version.is_lost())
-    {
-        return Ok(name);
-    }
+    let deadline = Instant::now() + Duration::from_secs(seconds.into());
+    loop {
+        let state = team.caller.agent.latest().await?;
+        let current = state
+            .versions(&team.caller.user.owner, &name)
+            .find(|version| !version.is_lost() && has_tag(version, &name, DEFAULT_TAG));
+        let digest = digests::current(&team.caller, image, current.map(|version| version.id)).await;
+        let tag = digest.map(|digest| format!("{DIGEST_TAG}{}", digest.replacen(':', "-", 1)));
+        if current
+            .is_some_and(|version| tag.as_ref().is_none_or(|tag| has_tag(version, &name, tag)))
+        {
+            return Ok(name);
+        }
 
-    let build = join_or_start(team, &state, &name, image).await?;
-    drop(state);
+        let build = join_or_start(team, &state, &name, image, tag.as_deref()).await?;
+        drop(state);
+        let tags = await_build(team, build, image, deadline).await?;
+        // A build that was already running may be of an earlier image.
+        if tag.is_none_or(|tag| tags.contains(&tag)) {
+            return Ok(name);
+        }
+    }
+}
+
+fn has_tag(version: &Snapshot, name: &str, tag: &str) -> bool {
+    version
+        .references()
+        .any(|reference| reference == (name, tag))
+}
+
+/// Returns the tags of the build's result.
+async fn await_build(
+    team: &Team,
+    build: BuildId,
+    image: &str,
+    deadline: Instant,
+) -> Result<Vec<String>, Status> {
     let mut published = team.caller.agent.published();
     let ending = published.wait_for(|now| {
         now.view
@@ -80,13 +111,17 @@ pub async fn template_of(team: &Team, image: &str, metadata: &Pairs) -> Result<S
             .get(&build)
             .is_none_or(|build| build.has_ended())
     });
-    drop(timeout(Duration::from_secs(seconds.into()), ending).await);
+    drop(timeout_at(deadline, ending).await);
 
     let state = team.caller.agent.state();
     let hint = format!("see `fpagent template logs {build}`");
-    match state.builds.get(&build).map(|build| &build.state) {
-        Some(BuildState::Ready(_)) => Ok(name),
-        Some(BuildState::Failed { message, .. }) => Err(invalid(format_args!(
+    match state
+        .builds
+        .get(&build)
+        .map(|build| (&build.state, &build.spec))
+    {
+        Some((BuildState::Ready(_), spec)) => Ok(spec.tags.clone()),
+        Some((BuildState::Failed { message, .. }, _)) => Err(invalid(format_args!(
             "cannot build a template of the image {image:?}: {message}; {hint}"
         ))),
         _ => Err(Status::unavailable(format!(
@@ -101,6 +136,7 @@ async fn join_or_start(
     state: &State,
     name: &str,
     image: &str,
+    tag: Option<&str>,
 ) -> Result<BuildId, Status> {
     let builds = state
         .builds
@@ -108,17 +144,28 @@ async fn join_or_start(
         .filter(|build| build.owner == team.caller.user.owner && build.spec.template == name);
     let latest = builds.max_by_key(|build| build.created_at);
 
-    let id = match latest {
-        Some(build) if build.state == BuildState::Waiting => build.id,
+    let (id, tag) = match latest {
+        Some(build) if build.state == BuildState::Waiting => {
+            (build.id, build.spec.tags.last().map(String::as_str))
+        }
         Some(build) if !build.has_ended() || has_just_failed(build, team.caller.agent.now()) => {
             return Ok(build.id);
         }
-        _ => create(team, state, name, latest).await?,
+        _ => {
+            remove_other_digests(team, state, name, tag).await?;
+            (create(team, state, name, tag, latest).await?, tag)
+        }
+    };
+
+    // The build must get the image that its tag names, even if the registry changes meanwhile.
+    let image = match tag.and_then(|tag| tag.strip_prefix(DIGEST_TAG)) {
+        Some(digest) => format!("{image}@{}", digest.replacen('-', ":", 1)),
+        None => image.to_owned(),
     };
 
     let request = StartBuildRequest {
         build: id.to_string(),
-        base: Some(Base::Image(image.to_owned())),
+        base: Some(Base::Image(image)),
         ..Default::default()
     };
     retry(|| async {
@@ -128,6 +175,35 @@ async fn join_or_start(
     })
     .await?;
     Ok(id)
+}
+
+async fn remove_other_digests(
+    team: &Team,
+    state: &State,
+    name: &str,
+    kept: Option<&str>,
+) -> Result<(), Status> {
+    let versions = state.versions(&team.caller.user.owner, name);
+    let tags: Vec<String> = versions
+        .flat_map(|version| version.references())
+        .filter(|(template, tag)| {
+            *template == name && tag.starts_with(DIGEST_TAG) && Some(*tag) != kept
+        })
+        .map(|(_, tag)| tag.to_owned())
+        .collect();
+    if tags.is_empty() {
+        return Ok(());
+    }
+
+    let request = DeleteTemplateRequest {
+        template: name.to_owned(),
+        tags,
+        ..Default::default()
+    };
+    match change!(team.caller, TemplateServiceClient::delete_template, request).await {
+        Err(status) if status.code() != Code::NotFound => Err(status),
+        _ => Ok(()),
+    }
 }
 
 fn has_just_failed(build: &Build, now: Millis) -> bool {
@@ -141,11 +217,19 @@ async fn create(
     team: &Team,
     state: &State,
     name: &str,
+    tag: Option<&str>,
     previous: Option<&Arc<Build>>,
 ) -> Result<BuildId, Status> {
+    // The cluster refuses a known request id with other tags.
+    let subject = format!("{name}:{}", tag.unwrap_or(DEFAULT_TAG));
     let request = CreateBuildRequest {
         template: name.to_owned(),
-        request_id: request_id(state, &team.caller.user.owner, name, previous),
+        tags: [DEFAULT_TAG]
+            .into_iter()
+            .chain(tag)
+            .map(str::to_owned)
+            .collect(),
+        request_id: request_id(state, &team.caller.user.owner, &subject, previous),
         ..Default::default()
     };
     let build = change!(team.caller, TemplateServiceClient::create_build, request).await?;
