@@ -7,6 +7,7 @@
 
 mod apply;
 mod authority;
+mod auxiliary;
 pub mod codec;
 mod collector;
 mod command;
@@ -67,6 +68,7 @@ pub use apply::{
     dependents_of_snapshot, find_device, memory_of_children, places_of_boots, places_of_fork,
 };
 pub use authority::*;
+pub use auxiliary::is_auxiliary_fork;
 pub use collector::{BucketIds, Collector};
 pub use command::*;
 pub use copies::CopyHints;

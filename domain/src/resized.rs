@@ -4,12 +4,16 @@
 //! A *warm copy* is such a snapshot in the template's own size. It exists for its fork server: an emulating node that has not
 //! captured a template has none of its translated code, and gets it by running the guest for a moment and capturing it again.
 //!
+//! The guest's programs run meanwhile, without a network or an identity, and all later forks share what they do. So only the
+//! results of builds get such copies: their programs are at rest. Any other snapshot may have caught one in the middle of its work.
+//!
 //! The API makes one with an ordinary fork and capture. See [`State::resizes_template`].
 
 use std::sync::Arc;
 
 use crate::{
-    command::Candidate,
+    auxiliary::is_auxiliary_fork,
+    command::{Candidate, Fork},
     features::{RELEASE_0_8, RESIZING_FORKS},
     ids::{NodeId, SnapshotId},
     model::{Millis, Size, Snapshot, State, Vm},
@@ -29,14 +33,14 @@ const QUOTA_HEADROOM: u32 = 8;
 impl Snapshot {
     /// True for a template whose guest may run for a moment without any effect outside. Users expect all other
     /// snapshots to continue at their exact instant.
-    pub(crate) fn can_run_ahead(&self) -> bool {
-        let is_template =
-            self.is_named() && (self.template.build.is_some() || !self.template.tags.is_empty());
+    pub(crate) fn can_run_ahead(&self, state: &State) -> bool {
+        let tag_suffices = !state.has_feature(RELEASE_0_8) && !self.template.tags.is_empty();
+        let is_template = self.is_named() && (self.template.build.is_some() || tag_suffices);
         is_template && !self.spec.has_volumes() && self.spec.self_fork == 0
     }
 
-    pub(crate) fn can_be_resized_ahead(&self) -> bool {
-        self.can_run_ahead() && self.spec.maxima.is_some()
+    pub(crate) fn can_be_resized_ahead(&self, state: &State) -> bool {
+        self.can_run_ahead(state) && self.spec.maxima.is_some()
     }
 }
 
@@ -65,7 +69,7 @@ impl State {
         candidates: &[Candidate],
     ) -> Option<&Arc<Snapshot>> {
         let size = requested.or(template.spec.size());
-        let is_former_template = self.has_feature(RELEASE_0_8) && !template.can_run_ahead();
+        let is_former_template = self.has_feature(RELEASE_0_8) && !template.can_run_ahead(self);
         if size == template.spec.size() || is_former_template {
             return None;
         }
@@ -110,16 +114,21 @@ impl State {
         })
     }
 
-    /// Returns the snapshot that forks of `template` load instead of it, if all their `places` are one node.
+    /// Returns the snapshot that the children of `fork` load instead of `template`, if all their `places` are one node.
     pub fn warm_copy_for(
         &self,
+        fork: &Fork,
         template: SnapshotId,
         owner: &str,
         places: &[NodeId],
     ) -> Option<SnapshotId> {
+        if fork.boots_disk || fork.resizes_template || is_auxiliary_fork(&fork.settings) {
+            return None;
+        }
+
         self.snapshots
             .get(&template)
-            .filter(|one| one.can_run_ahead())?;
+            .filter(|one| one.can_run_ahead(self))?;
         let node = *places
             .first()
             .filter(|first| places.iter().all(|node| node == *first))?;
@@ -132,14 +141,14 @@ impl State {
     /// True if an owner whose forks of `template` are loaded without translated code should get a warm copy.
     pub fn wants_warm_copy(&self, template: &Snapshot, owner: &str) -> bool {
         self.has_feature(RELEASE_0_8)
-            && template.can_run_ahead()
+            && template.can_run_ahead(self)
             && self.has_headroom(template, owner, template.spec.size())
     }
 
     /// True if an owner who has forked `template` at `size` should get a resized snapshot.
     pub fn wants_resized(&self, template: &Snapshot, owner: &str, size: Size) -> bool {
         if size == template.spec.size()
-            || !template.can_be_resized_ahead()
+            || !template.can_be_resized_ahead(self)
             || !self.may_keep_copy(template, owner)
         {
             return false;

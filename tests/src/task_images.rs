@@ -100,6 +100,15 @@ pub fn build_template(gateways: &Gateways, name: &str, recipe: &str) -> anyhow::
     .map(drop)
 }
 
+/// Like [`build_template`], from a small image. `steps` is empty, or further calls that each begin with a dot.
+pub fn build_small_template(gateways: &Gateways, name: &str, steps: &str) -> anyhow::Result<()> {
+    let folder = gateways.cluster.folder();
+    let registry = containers::Registry::start(folder)?;
+    containers::save(folder, "small.tar", "amd64", &json!({}))?;
+    let base = from_image(&registry.push(folder, "small.tar", "small")?);
+    build_template(gateways, name, &format!("{base}{steps}"))
+}
+
 /// The recipe for an image that [`containers::Registry::push`] has put at `location`.
 pub fn from_image(location: &str) -> String {
     format!(

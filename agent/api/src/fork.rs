@@ -480,8 +480,8 @@ impl Forker {
         let places = places(&state, by, command, &command.placing, &command.candidates).ok()?;
         let mut children = BTreeMap::from([(node, Vec::new())]);
         if let Parent::Snapshot(id) = &mut parent {
-            let warm = state.warm_copy_for(*id, &by.owner, &places);
-            *id = warm.filter(|_| !command.resizes_template).unwrap_or(*id);
+            let warm = state.warm_copy_for(command, *id, &by.owner, &places);
+            *id = warm.unwrap_or(*id);
             if state.snapshots.get(id)?.nodes.contains(places.first()?) {
                 children.clear();
             }

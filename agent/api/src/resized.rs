@@ -11,7 +11,7 @@ use std::{
 use common::tasks::TaskTracker;
 use domain::{
     Actor, CaptureMode, CreateSnapshot, DeleteVm, Life, NodeId, Note, OperationId, RESIZED_TTL,
-    Size, SnapshotId, State, VmId,
+    Size, SnapshotId, State, VmId, is_auxiliary_fork,
 };
 use guest::channel::message::{Exec, FromProgram, request::What};
 use proto::v1::{ForkRequest, ForkResponse, Keep, keep::HowLong};
@@ -83,7 +83,7 @@ impl Order {
         let child = state
             .vms
             .get(&child)
-            .filter(|vm| !state.resizes_template(vm))?;
+            .filter(|vm| !state.resizes_template(vm) && !is_auxiliary_fork(&vm.settings))?;
         let source = child.source.snapshot()?;
         let template = state
             .template_of_warm(source)

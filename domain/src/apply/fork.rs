@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     MAX_CHILDREN, Tentative,
+    auxiliary::TEMPORARY,
     command::{Fork, ForkSource, Placing},
     features::RELEASE_0_8,
     ids::{NodeId, OperationId},
@@ -20,7 +21,7 @@ use crate::{
     memory_of_boot,
     model::{
         CheckpointLimits, Content, Millis, OperationKind, OperationPurpose, Place, Power, Size,
-        State, Trail, Vm, VmSource,
+        State, Trail, Vm,
     },
     names,
     owners::Actor,
@@ -29,8 +30,6 @@ use crate::{
     version::SECOND,
 };
 
-/// The setting that marks a temporary fork: see `guest::temporary`.
-const TEMPORARY: &str = "forkypig.temporary";
 /// A diff captures at most its two sides.
 const DIFF_CAPTURES: u64 = 2;
 
@@ -58,7 +57,7 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
     };
     let warm = origin
         .existing
-        .and_then(|id| state.warm_copy_for(id, &owner, &places));
+        .and_then(|id| state.warm_copy_for(command, id, &owner, &places));
     let names = child_names(
         state,
         &owner,
@@ -90,11 +89,11 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
     });
     let mut children = Vec::from_iter(children);
     mark_tentative(state, by, command, &origin, &mut children);
-    if let Some(warm) = warm.filter(|_| !command.boots_disk && !command.resizes_template) {
+    if let Some(warm) = warm {
         origin.existing = Some(warm);
-        children
-            .iter_mut()
-            .for_each(|child| child.source = VmSource::Snapshot(warm));
+        for child in &mut children {
+            resized::change_source(child, warm);
+        }
     }
     // Otherwise the first holder would have a part in every fork of a template.
     let source = origin.existing.and_then(|id| state.snapshots.get(&id));

@@ -244,10 +244,7 @@ pub(super) fn find(
                 Some(vm) => names::snapshot_of(state, by, snapshot, Some(vm))?,
                 None => names::snapshot(state, by, snapshot)?,
             };
-            // A warm copy stands for its template, which may be on more nodes.
-            let template = state.template_of_warm(snapshot.id);
-            let template = template.filter(|template| template.ownership.is_seen_by(by));
-            of_snapshot(state, by, template.unwrap_or(snapshot), candidates)
+            of_snapshot(state, by, snapshot, candidates)
         }
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::{
     origin,
     placement::{self, PlacementRequest},
+    resized,
 };
 use crate::{
     Candidate, ClaimVms, Constraints, Holding, NodeId, Outcome, Placing, ReassignVms, Response,
@@ -71,15 +72,16 @@ pub(super) fn reassign(state: &mut State, command: &ReassignVms) -> Outcome {
     Ok(Response::Done)
 }
 
-/// Only the silent node has its warm copy, so a tentative fork of that goes back to the template.
+/// Only the silent node has its warm copy, so a tentative fork goes back to the template, unless it has named the copy.
 fn leave_warm_copy(state: &mut State, id: VmId) {
     let vm = &state.vms[&id];
     let source = vm.source.snapshot().filter(|_| vm.tentative.is_some());
     let template = source.and_then(|source| state.template_of_warm(source));
+    let template = template.filter(|template| vm.parent.as_ref() == Some(&template.vm));
     if let Some((template, fork)) = template.map(|one| one.id).zip(vm.operation) {
         state
             .vms
-            .change(&id, |vm| vm.source = VmSource::Snapshot(template));
+            .change(&id, |vm| resized::change_source(vm, template));
         if let Some(fork) = state.operations.get_mut(&fork) {
             Arc::make_mut(fork).snapshot = template;
         }

@@ -7,11 +7,20 @@ use crate::{
     egress::{Policy, Scope},
     features::RELEASE_0_8,
     ids::SnapshotId,
-    model::{Life, Millis, Snapshot, State, Vm, VmSource},
+    model::{Life, Millis, Snapshot, State, Trail, Vm, VmSource},
     problem::Problem,
     resized::RESIZED_TTL,
     response::Rejection,
 };
+
+/// Lets a new fork start from another snapshot: a warm copy in place of its template, or the reverse. Its history must
+/// begin there too, because that is the base of its diffs.
+pub(super) fn change_source(fork: &mut Vm, source: SnapshotId) {
+    fork.source = VmSource::Snapshot(source);
+    if fork.trail.is_some() {
+        fork.trail = Some(Trail::to(Some(source)).into());
+    }
+}
 
 /// Takes all connections from a fork that resizes its template.
 pub(super) fn isolate(state: &State, vm: &mut Vm) {
@@ -51,8 +60,8 @@ pub(super) fn check_capture(state: &State, vm: &Vm) -> Result<(), Rejection> {
         VmSource::Image => None,
     };
     let fits = template.is_some_and(|template| {
-        (template.can_be_resized_ahead()
-            || template.can_run_ahead() && state.has_feature(RELEASE_0_8))
+        (template.can_be_resized_ahead(state)
+            || template.can_run_ahead(state) && state.has_feature(RELEASE_0_8))
             && state.may_keep_copy(template, &vm.ownership.owner)
             && vm.boot == 1
             && vm.spec.disk_bytes == template.spec.disk_bytes

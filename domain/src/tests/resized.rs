@@ -37,13 +37,40 @@ fn tag(world: &mut World) {
     });
 }
 
-/// Like [`world`], with this release's feature and with `job` as a template.
+/// Like [`world`], with this release's feature and with `job` as the result of a build.
 fn released_template() -> (World, SnapshotId) {
     let (mut world, id) = world();
     let features = &mut world.state.features;
     features.insert(features::RELEASE_0_8.to_owned());
     tag(&mut world);
+    set_build(&mut world, id, Some(BuildId(1)));
     (world, id)
+}
+
+fn set_build(world: &mut World, id: SnapshotId, build: Option<BuildId>) {
+    let template = Arc::make_mut(world.state.snapshots.get_mut(&id).unwrap());
+    template.template.build = build;
+}
+
+fn fork_command(world: &mut World, snapshot: SnapshotId, name: &str) -> Fork {
+    let source = ForkSource::Snapshot {
+        snapshot: snapshot.to_string(),
+        vm: None,
+    };
+    world.fork_command(source, 1, Some(name))
+}
+
+fn make_warm(world: &mut World) -> SnapshotId {
+    let vm = fork(world, "warming", Size::default(), true);
+    assert!(world.state.snapshots[&vm.source.snapshot().unwrap()].is_named());
+    let command = CreateSnapshot {
+        life: Life::Until(world.now + RESIZED_TTL),
+        ..world.capture_command("warming", None)
+    };
+    let capture = world.begun(command);
+    world.ready(capture);
+    world.delete("warming");
+    capture.snapshot()
 }
 
 fn share_with_bob(stop: bool) -> Share {
@@ -126,54 +153,47 @@ fn only_forks_of_its_size_and_owner_load_a_resized_snapshot() {
 #[test]
 fn a_fork_loads_the_warm_copy_of_its_node_unless_it_is_reassigned() {
     let (mut world, id) = released_template();
-    let mut warm = || {
-        assert_eq!(
-            fork(&mut world, "warming", Size::default(), true).source,
-            VmSource::Snapshot(id)
-        );
-        let command = CreateSnapshot {
-            life: Life::Until(world.now + RESIZED_TTL),
-            ..world.capture_command("warming", None)
-        };
-        let capture = world.begun(command);
-        world.ready(capture);
-        world.delete("warming");
-        capture.snapshot()
-    };
-    let (replaced, warm) = (warm(), warm());
+    let replaced = make_warm(&mut world);
+    let warm = make_warm(&mut world);
     assert!(!world.state.snapshots.contains_key(&replaced));
 
     let child = fork(&mut world, "child", Size::default(), false);
     assert_eq!(child.source, VmSource::Snapshot(warm));
     let owner = &child.ownership.owner;
-    assert_eq!(world.state.warm_copy_for(id, "other", &[child.node]), None);
-    assert_eq!(
-        world
-            .state
-            .warm_copy_for(id, owner, &[child.node, child.node + 1]),
-        None
-    );
+    let command = fork_command(&mut world, id, "unused");
+    let copy_for = |owner, places| world.state.warm_copy_for(&command, id, owner, places);
+    let two_nodes = [child.node, child.node + 1];
+    assert_eq!(copy_for("other", &two_nodes[..1]), None);
+    assert_eq!(copy_for(owner, &two_nodes), None);
 
-    let source = ForkSource::Snapshot {
-        snapshot: "job".into(),
-        vm: None,
-    };
-    let command = world.fork_command(source, 1, Some("tentative"));
-    let operation = world.begun(command);
-    let request = Tentative {
-        by: Actor::user(owner),
-        apart_from: Default::default(),
-        spreads: false,
-    };
-    world.state.vms.change(&operation.child(0), |vm| {
-        vm.tentative = Some(request.into())
-    });
-    world.ok(ReassignVms {
-        from: child.node,
-        candidates: online(1..=2),
-    });
-    assert_eq!(world.find("tentative").source, VmSource::Snapshot(id));
-    assert_eq!(world.state.operations[&operation].snapshot, id);
+    let template = Arc::make_mut(world.state.snapshots.get_mut(&id).unwrap());
+    template.spec.checkpoints = CheckpointLimits::STANDARD;
+    world.state.features.insert("checkpoints".to_owned());
+    for (name, source) in [("tentative", id), ("named", warm)] {
+        let command = fork_command(&mut world, source, name);
+        let operation = world.begun(command);
+        let start = |world: &World| {
+            let vm = world.find(name);
+            assert_eq!(history::latest(&world.state, &vm), vm.source.snapshot());
+            vm.source
+        };
+        assert_eq!(start(&world), VmSource::Snapshot(warm));
+
+        let request = Tentative {
+            by: Actor::user(owner),
+            apart_from: Default::default(),
+            spreads: false,
+        };
+        world.state.vms.change(&operation.child(0), |vm| {
+            vm.tentative = Some(request.into())
+        });
+        world.ok(ReassignVms {
+            from: child.node,
+            candidates: online(1..=2),
+        });
+        assert_eq!(start(&world), VmSource::Snapshot(source));
+        assert_eq!(world.state.operations[&operation].snapshot, source);
+    }
 }
 
 #[test]
@@ -223,7 +243,7 @@ fn a_label_is_a_switch_only_until_all_agents_know_the_field() {
 }
 
 #[test]
-fn a_warm_copy_stands_for_its_template_and_ends_with_its_share() {
+fn a_warm_copy_has_the_network_of_its_template_and_ends_with_its_share() {
     let (mut world, id) = released_template();
     let template_owner = world.by.clone();
     let fork_of = |world: &mut World, snapshot: SnapshotId, name: &str, resizes_template| {
@@ -288,7 +308,7 @@ fn a_fork_of_a_resized_snapshot_has_the_network_of_a_fork_of_its_template() {
 }
 
 #[test]
-fn a_snapshot_without_its_last_tag_no_longer_runs_ahead() {
+fn a_tag_does_not_let_a_snapshot_run_ahead() {
     let (mut world, id) = released_template();
     let resized = make_resized(&mut world);
     assert_eq!(
@@ -296,10 +316,43 @@ fn a_snapshot_without_its_last_tag_no_longer_runs_ahead() {
         VmSource::Snapshot(resized)
     );
 
-    let template = Arc::make_mut(world.state.snapshots.get_mut(&id).unwrap());
-    template.template.tags.clear();
+    set_build(&mut world, id, None);
     assert_eq!(
         fork(&mut world, "exact", LARGE, false).source,
         VmSource::Snapshot(id)
     );
+
+    let template = &world.state.snapshots[&id];
+    let owner = &template.ownership.owner;
+    assert!(!world.state.wants_warm_copy(template, owner));
+    let size = Size { cpus: 3, ..LARGE };
+    assert!(!world.state.wants_resized(template, owner, size));
+    let capture = begin_resizing(&mut world);
+    assert!(world.wrong_state(capture).contains("template"));
+}
+
+#[test]
+fn auxiliary_forks_load_the_snapshot_that_they_name_and_are_not_refusable() {
+    let (mut world, id) = released_template();
+    let warm = make_warm(&mut world);
+    let command = fork_command(&mut world, id, "ordinary");
+    let ordinary = world.begun(command);
+    assert!(world.state.is_refusable(&world.state.operations[&ordinary]));
+
+    for (key, value) in [
+        ("forkypig.temporary", "diff"),
+        ("forkypig.temporary", "test"),
+        ("forkypig.build", ""),
+    ] {
+        for (name, source) in [("template", id), ("copy", warm)] {
+            let command = Fork {
+                settings: [(key.to_owned(), value.to_owned())].into(),
+                ..fork_command(&mut world, source, &format!("{value}{name}"))
+            };
+            let operation = world.begun(command);
+            let operation = &world.state.operations[&operation];
+            assert_eq!(operation.snapshot, source, "{key}={value}");
+            assert!(!world.state.is_refusable(operation));
+        }
+    }
 }

@@ -4,10 +4,12 @@ use anyhow::Context as _;
 use harness::{
     archives,
     cluster::{Cluster, TIMEOUT},
+    gateway::Gateways,
     guests::{boot, ready, shell},
     memory::{self, MIB},
     soundness::items,
     starters::{base_of, fp, import_task, inside},
+    task_images::build_small_template,
     wait_for,
 };
 use serde_json::json;
@@ -267,7 +269,7 @@ fn ready_and_paused_forks_get_their_size_and_disk() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_template_of_a_container_is_resized_once_for_each_size() -> anyhow::Result<()> {
+fn a_container_with_maxima_loads_a_starter_and_its_forks_shrink() -> anyhow::Result<()> {
     let cluster = Cluster::start(1)?;
     import_task(&cluster, "task")?;
     fp(
@@ -276,43 +278,47 @@ fn a_template_of_a_container_is_resized_once_for_each_size() -> anyhow::Result<(
     )?;
     assert!(base_of(&cluster, "v")?.is_some(), "it has loaded a starter");
     assert!(is_size(&inside(&cluster, "v", SIZE)?, 2, 1024));
-    inside(
-        &cluster,
-        "v",
-        r"mkdir -p /etc/forkypig/fork.d; cd /etc/forkypig/fork.d
-          printf '#!/dev/.forkypig/busybox sh\nhostname >>/forks\n' >note; chmod +x note",
-    )?;
-    fp(&cluster, "snapshot create v job")?;
-    fp(&cluster, "template tag job job:v1")?;
 
-    fp(&cluster, "fork @job --name first --memory 512M --cpus 1")?;
+    fp(&cluster, "fork v --name small --memory 512M --cpus 1")?;
+    assert!(is_size(&inside(&cluster, "small", SIZE)?, 1, 512));
+    Ok(())
+}
+
+#[test]
+fn a_built_template_is_resized_once_for_each_size() -> anyhow::Result<()> {
+    let gateways = Gateways::start(1, &[])?;
+    let add_hook = r".run_cmd(r'''busybox mkdir -p /etc/forkypig/fork.d; cd /etc/forkypig/fork.d
+        printf '#!/dev/.forkypig/busybox sh\nhostname >>/forks\n' >note; busybox chmod +x note''', user='root')";
+    build_small_template(&gateways, "job", add_hook)?;
+    let cluster = gateways.cluster;
+    let snapshots = items(&cluster, "snapshot")?.len();
+
+    fp(&cluster, "fork @job --name first --memory 512M --cpus 2")?;
     wait_for("the resized snapshot", TIMEOUT, || {
-        Ok(
-            (items(&cluster, "snapshot")?.len() == 2 && items(&cluster, "vm")?.len() == 2)
-                .then_some(()),
-        )
+        let is_captured = items(&cluster, "snapshot")?.len() > snapshots;
+        Ok((is_captured && items(&cluster, "vm")?.len() == 1).then_some(()))
     })?;
-    fp(&cluster, "fork @job --name second --memory 512M --cpus 1")?;
+    fp(&cluster, "fork @job --name second --memory 512M --cpus 2")?;
     assert_ne!(
         cluster.vm(1, "first")?["snapshot"],
         cluster.vm(1, "second")?["snapshot"]
     );
 
     for vm in ["first", "second"] {
-        assert!(is_size(&inside(&cluster, vm, SIZE)?, 1, 512));
+        assert!(is_size(&inside(&cluster, vm, SIZE)?, 2, 512));
         ready(&cluster, 1, vm)?;
-        assert_eq!(
-            inside(&cluster, vm, "cat /forks")?,
-            vm,
-            "only real forks run hooks"
-        );
     }
+    assert_eq!(
+        inside(&cluster, "first", "cat /forks")?.replace("first", "second"),
+        inside(&cluster, "second", "cat /forks")?,
+        "only real forks run hooks"
+    );
     fp(&cluster, "vm reset second --to job")?;
-    assert!(is_size(&inside(&cluster, "second", SIZE)?, 1, 512));
+    assert!(is_size(&inside(&cluster, "second", SIZE)?, 2, 512));
 
     fp(&cluster, "vm rm --force first second")?;
     fp(&cluster, "snapshot rm job")?;
-    assert!(items(&cluster, "snapshot")?.is_empty());
+    assert_eq!(items(&cluster, "snapshot")?.len(), snapshots - 1);
     Ok(())
 }
 

@@ -99,8 +99,8 @@ impl Services {
         operation: &Operation,
         timeline: &Timeline,
     ) -> Result<OperationPriority<'_>, OperationError> {
-        let is_creation = operation.kind == OperationKind::Fork && operation.vm.is_none();
-        if !is_creation || !self.cluster.state().has_feature(RELEASE_0_8) {
+        let is_refusable = self.cluster.state().is_refusable(operation);
+        if !is_refusable || !self.cluster.state().has_feature(RELEASE_0_8) {
             return Ok(self.priority(operation, timeline).await);
         }
 
