@@ -49,6 +49,7 @@ mod restore_access;
 mod restore_backup;
 mod restore_conflicts;
 mod restore_log;
+mod restore_secrets;
 mod retention;
 mod shared_map;
 mod sizes;

@@ -50,9 +50,11 @@ impl State {
         }
     }
 
-    /// Takes the policies, limits, exposed ports, shares and revocations of a `newer` state.
+    /// Takes the policies, limits, quotas, exposed ports, shares and revocations of a `newer` state.
     pub(crate) fn keep_newer_access(&mut self, newer: &State) {
         self.egress_limits.clone_from(&newer.egress_limits);
+        self.isolation_limits.clone_from(&newer.isolation_limits);
+        self.quotas.clone_from(&newer.quotas);
         self.take_shares(newer);
 
         for logged in newer.vms.values() {

@@ -9,11 +9,12 @@ use crate::{
 };
 
 impl State {
-    /// Tells a restored backup what the restoring node's own log knows: the newer nodes, policies, names and disks, and
-    /// which VMs have changed.
+    /// Tells a restored backup what the restoring node's own log knows: the newer nodes, policies, secrets, names and disks,
+    /// and which VMs have changed.
     pub fn compare_with_log(&mut self, newer: &State) {
         self.admit_newer_nodes(newer);
         self.keep_newer_access(newer);
+        self.keep_newer_secrets(newer);
         self.keep_newer_names(newer);
         self.find_moved_disks(newer);
 

@@ -90,7 +90,7 @@ fn on_existing_node(
 ) -> Result<(), Failure> {
     let mut node = StoppedNode::open(data)?;
     let name = node.identity.name.clone();
-    let conflicts = node.conflicts(backup)?;
+    let conflicts = node.conflicts(backup, users)?;
     if !args.yes {
         if context.for_people() {
             context.lines(&view.lines())?;
@@ -170,7 +170,11 @@ fn on_new_node(
     let mut restored = backup.state.clone();
     restored.restore_backup(clock::of_host(), users);
     restored.do_without_log();
-    let conflicts = backup.state.conflicts_with_restored(&restored);
+    if let Some(newest) = Known::newest(known.clone(), Known::of(&backup.state)) {
+        restored.put_replacement(clock::of_host(), Some(newest.replacement));
+    }
+    let mut conflicts = backup.state.conflicts_with_restored(&restored);
+    conflicts.extend(backup.state.secret_conflicts(&restored, None));
 
     data.check(None, &new.name)?;
     let identity = offline::restore_new(&data, new, backup, authority, known, users)?;

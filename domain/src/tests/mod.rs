@@ -36,6 +36,7 @@ mod resize;
 mod resized;
 mod resting;
 mod restore_backup;
+mod restore_secrets;
 mod resume;
 mod running_steps;
 mod samples;

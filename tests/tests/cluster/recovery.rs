@@ -391,8 +391,15 @@ fn a_backup_is_restored_on_a_new_host_and_bad_ones_are_refused() -> anyhow::Resu
 #[test]
 fn an_old_backup_is_restored_under_the_new_authority() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(1)?;
-    let file = backup(&cluster, "before.fpbackup", &["--with-authority"])?;
+    let token = text(&cluster.folder().join("token"));
+    fs::write(&token, "sesame")?;
     let node = cluster.node(1);
+    for name in ["kept", "deleted"] {
+        node.fp(&["secret", "create", name, "--file", &token])?
+            .success()?;
+    }
+    let file = backup(&cluster, "before.fpbackup", &["--with-authority"])?;
+    node.fp(&["secret", "rm", "deleted"])?.success()?;
     node.fp(&["authority", "replace"])?.success()?;
     let new = wait_for("a new certificate for node1", TIMEOUT, || {
         let shown = node.json(&["authority", "show"])?;
@@ -418,7 +425,13 @@ fn an_old_backup_is_restored_under_the_new_authority() -> anyhow::Result<()> {
         "--authority",
         &authority,
     ];
-    offline(&anew)?.success()?;
+    let restored = offline(&anew)?;
+    restored.success()?;
+    assert!(
+        restored.out.contains("an earlier authority"),
+        "{}",
+        restored.out
+    );
     for name in ["ca.pem", "ca.key.pem", "replacement.json"] {
         let theirs = fs::read(other.data.join("certs").join(name))?;
         assert!(
@@ -439,6 +452,18 @@ fn an_old_backup_is_restored_under_the_new_authority() -> anyhow::Result<()> {
         (&shown["phase"], &shown["signing"]["fingerprint"]),
         (&"finished".into(), &new)
     );
+
+    // A new secret would replace a vault that cannot be opened.
+    let node = cluster.node(1);
+    node.fp(&["secret", "create", "new", "--file", &token])?
+        .success()?;
+    let secrets = node.json(&["secret", "ls"])?;
+    let secrets = secrets["items"].as_array().context("no items")?;
+    assert_eq!(
+        Vec::from_iter(secrets.iter().map(|secret| &secret["name"])),
+        ["kept", "new"]
+    );
+
     let as_before = ["vm", "ls", "--addr", &address, "--certs", &admin];
     offline(&as_before)?.refused(&["authority that was replaced"])?;
     let out = text(&cluster.folder().join("ann"));

@@ -186,18 +186,20 @@ impl StoppedNode {
         Ok(incarnation)
     }
 
-    /// Lists where a backup disagrees with this host. Changes nothing.
-    pub fn conflicts(&self, backup: &Backup) -> Result<Vec<String>, RecoveryError> {
-        let restored = self.restored_state(backup, Users::Keep)?;
+    /// Lists where [`Self::restore`] with the same arguments disagrees with the backup or this host. Changes nothing.
+    pub fn conflicts(&self, backup: &Backup, users: Users) -> Result<Vec<String>, RecoveryError> {
+        let restored = self.restored_state(backup, users)?;
         let found = recorded_vms(&Layout::at(self.data.root()), &restored)?;
 
         let mut conflicts = restored.conflicts_with_host(self.identity.node, &found);
         conflicts.extend(backup.state.conflicts_with_restored(&restored));
         conflicts.extend(self.newer_volumes(&backup.state));
-        if !self
-            .inspect()
-            .is_ok_and(|stored| stored.last.index >= backup.about.index)
-        {
+
+        let log = self.inspect().ok();
+        let newer = log.filter(|stored| stored.last.index >= backup.about.index);
+        let newer = newer.as_ref().map(|stored| &*stored.app);
+        conflicts.extend(backup.state.secret_conflicts(&restored, newer));
+        if newer.is_none() {
             conflicts.push(
                 "this node has no readable log that is as new as the backup, so nodes that it does not know cannot follow, \
                  and their VMs stay unknown: if another node has a newer log, restore there"
@@ -254,6 +256,8 @@ impl StoppedNode {
             }
             Ok(stored) => {
                 state.admit_newer_nodes(&stored.app);
+                // A shorter log can still know a newer authority, if it began with the restore of an older backup.
+                state.merge_vault_keys(&stored.app);
                 state.do_without_log();
             }
             Err(_) => state.do_without_log(),

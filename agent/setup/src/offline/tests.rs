@@ -261,3 +261,34 @@ fn a_backup_from_before_the_authority_was_replaced_goes_on_under_the_new_one() {
         "the old authority signed this certificate"
     );
 }
+
+#[test]
+fn the_preview_of_a_restore_lists_the_shares_that_it_ends() {
+    let (_folder, data, mut backup) = restored(Users::Keep);
+    let mut ownership = domain::Ownership::of("ann");
+    ownership.everyone = true;
+    let volume = domain::Volume {
+        id: domain::VolumeId(4),
+        name: "work".to_owned(),
+        ownership,
+        writers: BTreeSet::new(),
+        labels: Default::default(),
+        location: domain::VolumeLocation::Shared { folder: 1 },
+        limit_bytes: 1 << 30,
+        used_bytes: 0,
+        has_folder: true,
+        created_at: 5,
+    };
+    backup.state.volumes.insert(volume.id, Arc::new(volume));
+    // The node's log is older than this backup.
+    backup.about.index += 100;
+
+    let node = StoppedNode::open(data).unwrap();
+    let lists_share = |users| {
+        let conflicts = node.conflicts(&backup, users).unwrap().join("\n");
+        assert!(conflicts.contains("may be outdated"), "{conflicts}");
+        conflicts.contains("may have been unshared")
+    };
+    assert!(lists_share(Users::Revoke));
+    assert!(!lists_share(Users::Keep));
+}

@@ -54,6 +54,8 @@ pub struct RebuiltView {
     losses: Vec<Loss>,
     /// Which networks and shares are closed, and how to open them.
     closed: Vec<String>,
+    /// Which settings may have changed since the backup.
+    outdated: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -75,6 +77,7 @@ impl RebuiltView {
             vms: after.vms.len(),
             losses: Vec::new(),
             closed: [after.closed_networks(), before.ended_shares(after)].concat(),
+            outdated: before.secret_conflicts(after, None),
         };
 
         for image in before.images.values() {
@@ -157,6 +160,7 @@ impl RebuiltView {
             ));
         }
         lines.extend(self.closed.iter().map(|line| ("closed", line.clone())));
+        lines.extend(self.outdated.iter().map(|line| ("outdated", line.clone())));
         lines
     }
 }
