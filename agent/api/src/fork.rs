@@ -316,6 +316,9 @@ impl Forker {
             request.renews_ttl,
         )?;
 
+        if request.checkpoints.is_some() {
+            vault::prepare_for_steps(&self.cluster, deadline).await;
+        }
         let checkpoints = request.checkpoints.map(|policy| {
             let inherited = self.cluster.state().inherited_checkpoints(by, &source);
             convert::history::limits(policy, inherited)

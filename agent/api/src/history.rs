@@ -179,6 +179,10 @@ impl HistoryService for HistoryApi {
             limits.is_off = true;
         }
 
+        if limits.is_on() {
+            crate::vault::prepare_for_steps(&self.cluster, deadline).await;
+        }
+
         let object = if vm.is_some() {
             ObjectName::Vm(source)
         } else {

@@ -39,6 +39,7 @@ mod leave;
 mod lists;
 mod map;
 pub mod map_driver;
+mod map_program;
 pub mod metrics;
 mod moving;
 mod node;

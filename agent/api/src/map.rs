@@ -7,7 +7,8 @@ use common::host::Host;
 use control::operations::{ExpectedChildren, Parent};
 use domain::{
     CancelMap, DeleteMap, ForkSource, MapId, MapJob, Millis, ObjectKind, OperationId, Owned as _,
-    Published, Rejection, Response as Outcome, StartMap, egress::PolicyChange, names,
+    Published, Rejection, Response as Outcome, StartMap, egress::PolicyChange,
+    features::RELEASE_0_8, names,
 };
 use prost::Message as _;
 use proto::{
@@ -32,7 +33,7 @@ use super::{
     fork::fork_source,
     lists::in_parts,
 };
-use crate::{convert, errors::ApiError, parts::from_node};
+use crate::{convert, errors::ApiError, map_program, parts::from_node};
 
 /// Default time that a map is kept after its end, milliseconds.
 const KEPT_FOR: Millis = 24 * 3_600_000;
@@ -60,6 +61,17 @@ impl MapService for MapApi {
         let egress =
             super::vault::policy_change(&self.cluster, request.egress.as_ref(), deadline).await?;
 
+        let name = Some(request.name.clone()).filter(|name| !name.is_empty());
+        let kept_for = match request.kept_for_ms {
+            0 => KEPT_FOR,
+            time => time,
+        };
+        let mut job = job(request, egress);
+        if self.cluster.state().has_feature(RELEASE_0_8) {
+            let vault = super::vault::open_or_create(&self.cluster, deadline).await?;
+            map_program::encrypt(vault.as_ref(), &mut job)?;
+        }
+
         let operation = OperationId::from_ulid(Ulid::generate().0);
         let state = self.cluster.state();
         if !self.cluster.is_repeated(&by, &key)
@@ -76,17 +88,13 @@ impl MapService for MapApi {
             );
         }
 
-        let kept_for = match request.kept_for_ms {
-            0 => KEPT_FOR,
-            time => time,
-        };
         self.cluster.await_heartbeats(deadline).await?;
         let command = StartMap {
             id: MapId(Ulid::generate().0),
-            name: Some(request.name.clone()).filter(|name| !name.is_empty()),
+            name,
             asker,
             source,
-            job: job(request, egress),
+            job,
             operation,
             node: self.cluster.here(),
             candidates: self.cluster.candidates(self.host.room()),
@@ -107,9 +115,10 @@ impl MapService for MapApi {
         let visible = state.maps.values();
         let visible = visible.filter(|map| map.ownership.is_seen_by(&by));
         let visible: Vec<_> = visible.cloned().collect();
+        let authority = self.cluster.authority();
         Ok(in_parts(
             visible,
-            move |map: &Arc<_>| Some(convert::map(&state, map)),
+            move |map: &Arc<_>| Some(convert::map(&state, &authority, map)),
             |maps| ListMapsResponse { maps },
         ))
     }
@@ -120,7 +129,7 @@ impl MapService for MapApi {
         audit::about(|| format!("map {name}"));
         let state = self.cluster.read(deadline).await?;
         let map = names::map(&state, &by, &name).map_err(ApiError::from)?;
-        Ok(convert::map(&state, map))
+        Ok(convert::map(&state, &self.cluster.authority(), map))
     }
 
     async fn read_map(
@@ -140,6 +149,7 @@ impl MapService for MapApi {
         }
 
         let reader = Reader {
+            cluster: self.cluster.clone(),
             follower: self.follower.clone(),
             published: self.cluster.raft.published(),
             map: map.id,
@@ -186,7 +196,7 @@ impl MapApi {
         };
         let state = self.cluster.state();
         match state.maps.get(&id) {
-            Some(map) => Ok(convert::map(&state, map)),
+            Some(map) => Ok(convert::map(&state, &self.cluster.authority(), map)),
             None => Err(gone(&id.to_string())),
         }
     }
@@ -221,6 +231,7 @@ fn job(request: StartMapRequest, egress: Option<PolicyChange>) -> MapJob {
 
 /// A reader of a map's results.
 struct Reader {
+    cluster: ClusterAccess,
     follower: Follower,
     published: watch::Receiver<Published>,
     map: MapId,
@@ -272,7 +283,9 @@ impl Reader {
         let part = ReadMapResponse {
             results,
             position: self.position,
-            ended: self.is_over.then(|| convert::map(&state, map)),
+            ended: self
+                .is_over
+                .then(|| convert::map(&state, &self.cluster.authority(), map)),
         };
         Ok((self.is_over || !part.results.is_empty()).then_some(part))
     }

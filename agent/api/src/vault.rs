@@ -1,10 +1,10 @@
-//! What calls need of the vault. The first secret, header rule, step or sandbox token of a cluster creates it.
+//! What calls need of the vault. The first secret, header rule, sandbox token, map or use of checkpoints of a cluster creates it.
 
 use std::sync::Arc;
 
 use common::cluster::vault::{self, OpenVault};
 use control::node::Node;
-use domain::{Actor, egress::PolicyChange};
+use domain::{Actor, egress::PolicyChange, features::RELEASE_0_8};
 use proto::v1::EgressPolicy;
 use tokio::time::Instant;
 
@@ -18,6 +18,28 @@ pub async fn ensure(node: &Arc<Node>, deadline: Instant) -> Result<(), ApiError>
         .map(drop)
 }
 
+/// Like [`open`], but never replaces a vault, which would delete its secrets. `None` if this node cannot open the vault.
+pub(super) async fn open_or_create(
+    cluster: &ClusterAccess,
+    deadline: Instant,
+) -> Result<Option<OpenVault>, ApiError> {
+    let state = cluster.state();
+    if state.vault.is_some() {
+        return Ok(OpenVault::open(&state, &cluster.authority()));
+    }
+    open(cluster, deadline).await.map(Some)
+}
+
+/// Creates the vault for a VM that gets checkpoints. Its first step may run when the cluster has no leader.
+pub(super) async fn prepare_for_steps(cluster: &ClusterAccess, deadline: Instant) {
+    if cluster.state().has_feature(RELEASE_0_8)
+        && let Err(error) = open_or_create(cluster, deadline).await
+    {
+        tracing::debug!(%error, "the vault is left to the first step");
+    }
+}
+
+/// Opens the vault. Creates it if there is none, and replaces one that this node cannot open.
 pub(super) async fn open(
     cluster: &ClusterAccess,
     deadline: Instant,

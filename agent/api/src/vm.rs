@@ -48,7 +48,7 @@ use super::{
     resize::Resizes,
     resized::ResizedSnapshots,
     transitions::Transitions,
-    vault::policy_change,
+    vault::{policy_change, prepare_for_steps},
     wait::{self, Waiter},
 };
 use crate::{
@@ -451,6 +451,9 @@ impl VmApi {
         let network = request.network.as_ref();
         let policy = network.and_then(|network| network.egress.as_ref());
         let egress = policy_change(cluster, policy, deadline).await?;
+        if request.checkpoints.is_some() {
+            prepare_for_steps(cluster, deadline).await;
+        }
         let sandbox = request.sandbox.as_ref();
         let serving = serving(
             cluster,

@@ -95,7 +95,8 @@ pub struct MapJob {
     pub count: u32,
     /// Standard input for each item's program. Empty if the program reads none.
     pub inputs: Vec<Vec<u8>>,
-    /// The program and its arguments.
+    /// The program and its arguments. Since 0.8.0, agents store one [encrypted](crate::ENCRYPTED_LINE) word here, which
+    /// also contains `env` and `reduce`.
     pub argv: Vec<Vec<u8>>,
     /// Environment variables as NAME=VALUE.
     pub env: Vec<String>,

@@ -73,7 +73,7 @@ pub struct State {
     pub features: FeatureSet,
     /// The widest egress policy of each owner that has one: see [`State::egress_limit`].
     pub egress_limits: BTreeMap<String, Arc<Policy>>,
-    /// The keys for secrets. `None` until the first secret, header rule or sandbox token.
+    /// The keys for secrets. `None` until the first secret, header rule, sandbox token, map or use of checkpoints.
     pub vault: Option<Arc<Vault>>,
     /// Secrets by owner and name.
     pub secrets: BTreeMap<String, Arc<BTreeMap<String, Arc<Secret>>>>,

@@ -2,7 +2,10 @@
 
 use std::fs;
 
-use harness::{cluster::TIMEOUT, fpagent, wait_for};
+use harness::{
+    cluster::{Cluster, TIMEOUT},
+    fpagent, wait_for,
+};
 
 use crate::checkpoints::{fp, log, ok, peek, start};
 
@@ -94,6 +97,38 @@ fn a_command_that_began_without_a_leader_overlaps_with_later_ones() -> anyhow::R
         [slow, "touch /other", "true"]
     );
     Ok(())
+}
+
+#[test]
+fn the_first_command_of_a_cluster_keeps_its_line_without_a_leader() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(3)?;
+    cluster.import("tiny", "")?;
+    ok(
+        &cluster,
+        "vm create work --image tiny --checkpoints --node node3 --wait",
+    )?;
+    for number in [1, 2] {
+        cluster.node_mut(number).kill()?;
+    }
+
+    let slow = "mkfifo /go; read word </go";
+    let address = cluster.node(3).address();
+    let exec = ["exec", "work", "--", "sh", "-c", slow];
+    let mut client = fpagent::command(None, Some(&address), &exec).spawn()?;
+    wait_for("the command", TIMEOUT, || Ok(peek(&cluster, "ls /go").ok()))?;
+    for number in [1, 2] {
+        cluster.node_mut(number).start()?;
+    }
+    cluster.wait_online(3)?;
+
+    peek(&cluster, "echo >/go")?;
+    assert!(client.wait()?.success());
+    wait_for("its line", TIMEOUT, || {
+        Ok(log(&cluster, "command")?
+            .iter()
+            .any(|line| line == slow)
+            .then_some(()))
+    })
 }
 
 #[test]

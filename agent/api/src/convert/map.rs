@@ -1,11 +1,15 @@
 //! Converts maps that run in the cluster, and their results.
 
-use common::cluster::clock::timestamp;
+use common::cluster::{clock::timestamp, vault::OpenVault};
 use domain::{Map, MapResult, MapState, State};
 use proto::v1;
+use trust::authority::Authority;
+
+use crate::map_program;
 
 /// Converts a map to a message.
-pub fn map(state: &State, map: &Map) -> v1::Map {
+pub fn map(state: &State, authority: &Authority, map: &Map) -> v1::Map {
+    let program = map_program::decrypt(OpenVault::open(state, authority).as_ref(), &map.job);
     let (map_state, reason) = match &map.state {
         MapState::Running => (v1::MapState::Running, String::new()),
         MapState::Finished => (v1::MapState::Finished, String::new()),
@@ -27,7 +31,7 @@ pub fn map(state: &State, map: &Map) -> v1::Map {
         reason,
         source: map.job.source.clone(),
         snapshot: map.snapshot.to_string(),
-        argv: map.job.argv.iter().cloned().map(Into::into).collect(),
+        argv: program.map(|program| program.argv).unwrap_or_default(),
         count: map.job.count,
         done: map.results.len() as u32,
         failed: map.failures().count() as u32,

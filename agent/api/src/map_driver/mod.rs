@@ -18,11 +18,12 @@ use client::{
     },
     reach::Reach,
 };
+use common::cluster::vault::OpenVault;
 use control::node::Node;
 use domain::{
     EndMap, LeaseId, MAP_ITEM_OUTPUT, MAP_REDUCED_OUTPUT, Map, MapId, NodeId, State, TakeMap,
 };
-use proto::v1::{self, ForkRequest, MapResult, Reason};
+use proto::v1::{self, ForkRequest, MapResult, Reason, StartMapRequest};
 use tokio::{
     runtime::Handle,
     task::{JoinHandle, LocalSet, spawn_blocking, spawn_local},
@@ -35,7 +36,7 @@ use trust::{
 use ulid::Ulid;
 
 use self::{front::Driver, reports::Reports};
-use crate::convert;
+use crate::{convert, map_program};
 
 /// Interval of checks without changes, and pause before an interrupted map is continued.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -214,6 +215,10 @@ async fn work(
     reports: &Reports<'_>,
     map: &Map,
 ) -> Result<Option<MapResult>, Failure> {
+    let vault = OpenVault::open(&node.cluster.state(), &node.cluster.authority());
+    let program = map_program::decrypt(vault.as_ref(), &map.job)
+        .ok_or_else(|| Failure::refused(map_program::LOCKED, ""))?;
+
     let inputs = match map.job.inputs.as_slice() {
         [] => vec![None; map.job.count as usize],
         lines => lines.iter().cloned().map(Some).collect(),
@@ -222,23 +227,20 @@ async fn work(
         map.done.contains_key(&(index as u32))
     });
     let front = Driver::new(node, map, reports);
-    let job = job(map, MAP_ITEM_OUTPUT);
+    let job = job(map, &program, MAP_ITEM_OUTPUT);
     Engine::new(reach, lease, &job, &front, items)
         .carry_out()
         .await?;
 
     let results = results(node, map)?;
-    let Some(command) = &map.job.reduce else {
-        return Ok(None);
-    };
-    if !results.iter().all(ItemView::is_good) {
+    if map.job.reduce.is_none() || !results.iter().all(ItemView::is_good) {
         return Ok(None);
     }
 
     let none = Items::new(vec![None; results.len()], 0, |_| true);
-    let job = self::job(map, MAP_REDUCED_OUTPUT);
+    let job = self::job(map, &program, MAP_REDUCED_OUTPUT);
     let engine = Engine::new(reach, lease, &job, &front, none);
-    let outcome = engine.reduce(command, as_lines(results)?).await?;
+    let outcome = engine.reduce(&program.reduce, as_lines(results)?).await?;
     Ok(Some(result_of_ran(0, 1, outcome)))
 }
 
@@ -255,7 +257,7 @@ fn results(node: &Node, map: &Map) -> Result<Vec<ItemView>, Failure> {
         .collect())
 }
 
-fn job(map: &Map, most_output: usize) -> Job {
+fn job(map: &Map, program: &StartMapRequest, most_output: usize) -> Job {
     let spec = &map.job;
     Job {
         forks: ForkRequest {
@@ -277,8 +279,8 @@ fn job(map: &Map, most_output: usize) -> Job {
             labels: [("map".to_owned(), map.id.to_string())].into(),
             ..ForkRequest::default()
         },
-        argv: spec.argv.clone(),
-        env: spec.env.clone(),
+        argv: program.argv.iter().map(|word| word.to_vec()).collect(),
+        env: program.env.clone(),
         user: match spec.user.as_str() {
             "" => "root".to_owned(),
             user => user.to_owned(),

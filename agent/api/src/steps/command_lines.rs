@@ -26,11 +26,11 @@ impl CommandLines {
         }
     }
 
-    /// Like [`Self::of`], but first creates the vault if it is needed.
+    /// Like [`Self::of`], but first creates the vault if there is none.
     pub async fn for_storing(cluster: &ClusterAccess, deadline: Instant) -> Result<Self, ApiError> {
         let mut lines = Self::of(cluster, &cluster.state());
         if lines.encrypts && lines.vault.is_none() {
-            lines.vault = Some(vault::open(cluster, deadline).await?);
+            lines.vault = vault::open_or_create(cluster, deadline).await?;
         }
         Ok(lines)
     }
@@ -51,10 +51,12 @@ impl CommandLines {
             return Ok(line);
         }
 
-        let vault = self.vault.as_ref();
-        let encrypted = vault.and_then(|vault| vault.encrypt_command(&line).ok());
-        let encrypted =
-            encrypted.ok_or_else(|| ApiError::Internal("cannot encrypt a command".to_owned()))?;
+        let Some(vault) = &self.vault else {
+            return Ok(UNKNOWN.to_owned());
+        };
+        let encrypted = vault
+            .encrypt_command(&line)
+            .map_err(|_| ApiError::Internal("cannot encrypt a command".to_owned()))?;
         Ok(ENCRYPTED_LINE.to_owned() + &BASE64_STANDARD_NO_PAD.encode(encrypted))
     }
 

@@ -16,6 +16,7 @@ const KEY: &str = "key";
 const SIGNER: &str = "signer";
 const BUCKET: &str = "bucket";
 const COMMAND: &str = "command";
+const MAP_PROGRAM: &str = "map program";
 
 /// A vault whose key this node has decrypted.
 #[derive(Debug)]
@@ -124,6 +125,14 @@ impl OpenVault {
 
     pub fn command(&self, encrypted: &[u8]) -> Option<String> {
         String::from_utf8(self.key.open(COMMAND, encrypted).ok()?).ok()
+    }
+
+    pub fn encrypt_map_program(&self, program: &[u8]) -> Result<Vec<u8>, EncryptionError> {
+        self.key.encrypt(MAP_PROGRAM, program)
+    }
+
+    pub fn map_program(&self, encrypted: &[u8]) -> Option<Vec<u8>> {
+        self.key.open(MAP_PROGRAM, encrypted).ok()
     }
 
     /// Returns the value for [`BucketSettings::sealed_secrets`].

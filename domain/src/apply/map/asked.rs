@@ -103,6 +103,30 @@ fn check_room(state: &State, by: &Actor, job: &MapJob) -> Result<(), Rejection> 
     Ok(())
 }
 
+impl MapJob {
+    /// Refuses a program that cannot be started. Agents also call this before they encrypt the program.
+    pub fn check_program(&self) -> Result<(), Rejection> {
+        if self.argv.first().is_none_or(Vec::is_empty) {
+            return Err(invalid("argv", Problem::NoProgram));
+        }
+        if self.argv.iter().any(|word| word.contains(&0)) {
+            return Err(invalid("argv", Problem::ContainsNul));
+        }
+        let is_env_valid = self
+            .env
+            .iter()
+            .all(|text| text.contains('=') && !text.contains('\0'));
+        if !is_env_valid {
+            return Err(invalid("env", Problem::BadEnvironment));
+        }
+        if self.reduce.as_ref().is_some_and(|line| line.contains('\0')) {
+            return Err(invalid("reduce", Problem::ContainsNul));
+        }
+
+        Ok(())
+    }
+}
+
 fn check_job(job: &MapJob) -> Result<(), Rejection> {
     if !(1..=MAP_ITEMS).contains(&job.count) {
         let problem = Problem::BadItemCount { max: MAP_ITEMS };
@@ -112,19 +136,7 @@ fn check_job(job: &MapJob) -> Result<(), Rejection> {
         return Err(invalid("inputs", Problem::InputsMismatch));
     }
 
-    if job.argv.first().is_none_or(Vec::is_empty) {
-        return Err(invalid("argv", Problem::NoProgram));
-    }
-    if job.argv.iter().any(|word| word.contains(&0)) {
-        return Err(invalid("argv", Problem::ContainsNul));
-    }
-    let is_env_valid = job
-        .env
-        .iter()
-        .all(|text| text.contains('=') && !text.contains('\0'));
-    if !is_env_valid {
-        return Err(invalid("env", Problem::BadEnvironment));
-    }
+    job.check_program()?;
 
     if job.parallel > MAX_PARALLEL {
         let problem = Problem::AtMost {
@@ -148,9 +160,6 @@ fn check_job(job: &MapJob) -> Result<(), Rejection> {
 
     check_line("user", &job.user)?;
     check_line("node", &job.node)?;
-    if job.reduce.as_ref().is_some_and(|line| line.contains('\0')) {
-        return Err(invalid("reduce", Problem::ContainsNul));
-    }
 
     if job.bytes() > MAP_JOB {
         return Err(invalid(

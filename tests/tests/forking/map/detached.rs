@@ -50,6 +50,38 @@ fn drivers(cluster: &Cluster, map: &str) -> anyhow::Result<Vec<String>> {
 }
 
 #[test]
+fn a_backup_does_not_reveal_what_a_detached_map_runs() -> anyhow::Result<()> {
+    let cluster = cluster_with_demo(1, &[])?;
+    let node = cluster.node(1);
+    let script = format!(
+        "test $WORD = sesame-env # {} sesame-argv",
+        "long ".repeat(200)
+    );
+    let options = [
+        "-n",
+        "1",
+        "--env",
+        "WORD=sesame-env",
+        "--reduce",
+        "echo reduced # sesame-reduce",
+    ];
+    let args = [&options[..], &["--", "sh", "-c", &script]].concat();
+    let id = start_detached(&cluster, 1, &args)?;
+    let results = node.fp(&["maps", "results", &id])?;
+    results.success()?;
+    assert!(results.out.contains("reduced"), "{}", results.out);
+    assert!(show_map(&cluster, 1, &id)?.to_string().contains(&script));
+
+    let file = cluster.folder().join("maps.fpbackup");
+    node.fp(&["backup", &file.display().to_string()])?
+        .success()?;
+    let backup = fs::read(file)?;
+    let backup = String::from_utf8_lossy(&backup);
+    assert!(backup.contains("reduced") && !backup.contains("sesame"));
+    Ok(())
+}
+
+#[test]
 fn a_detached_map_survives_its_driver() -> anyhow::Result<()> {
     let mut cluster = cluster_with_demo(3, &["--lost-after", "6s"])?;
     let count = amount("FP_MAP", 8);
