@@ -206,7 +206,7 @@ prepare() { # NODE: creates the cluster with node 1, and joins other nodes to it
 }
 
 all_online() {
-    [ "$(client 1 node ls -o json 2>/dev/null | json_strings state | grep -cx online)" -ge "$nodes" ]
+    [ "$(client 1 node ls -o json 2>/dev/null | json_strings state | grep -cxE 'online|draining|drained')" -ge "$nodes" ]
 }
 
 # Lets the user who has called sudo administer the cluster.
