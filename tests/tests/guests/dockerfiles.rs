@@ -94,6 +94,10 @@ fn a_build_is_warm_and_repeats_only_what_changed() -> anyhow::Result<()> {
         assert_eq!(words(vm, "wget -qO- http://127.0.0.1/last")?, last);
     }
 
+    // So does a reset to the build.
+    fp("vm reset late --to app")?;
+    fp("vm wait late --for port:80")?;
+
     // Builds of one name wait for each other, and one without changes keeps the result.
     fp("vm rm --force cold")?;
     let result = || anyhow::Ok(node.json(&["snapshot", "show", "app"])?["id"].clone());

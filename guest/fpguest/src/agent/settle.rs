@@ -26,6 +26,8 @@ use super::{
 
 /// The folder with the hooks that run in each fork, in the order of their names.
 const HOOKS: &str = "etc/forkypig/fork.d";
+/// A build without `READY` has a link to this among its hooks. It starts the entry point, unless that runs.
+const START: &str = "/dev/.forkypig/start";
 /// Timeout for one hook.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// New SSH host keys are written to the disk after this time, so that the first commands need not wait for that.
@@ -95,10 +97,10 @@ pub async fn settle(
     // A booted guest reads the folder, too, so that its forks find it in the cache.
     let hooks = hooks(&root.file(HOOKS));
     // In a temporary fork, a hook could repair what a test looks for.
-    if identity.origin() == Origin::Fork && purpose.is_none() {
+    if identity.origin() != Origin::Boot && purpose.is_none() {
         match hooks {
             Ok(hooks) => {
-                for hook in hooks {
+                for hook in hooks.into_iter().filter(|hook| is_due(hook, identity)) {
                     let name = hook.file_name().unwrap_or_default().to_string_lossy();
                     let result = run(&hook, &[], identity).await;
                     failed.extend(Failed::of(&format!("hook {name}"), result));
@@ -108,6 +110,14 @@ pub async fn settle(
         }
     }
     failed
+}
+
+/// A reset keeps the VM's identity, but its snapshot may be from before the start of the entry point.
+fn is_due(hook: &Path, identity: &Identity) -> bool {
+    identity.origin() == Origin::Fork
+        || hook
+            .read_link()
+            .is_ok_and(|target| target == Path::new(START))
 }
 
 async fn take_keys(
