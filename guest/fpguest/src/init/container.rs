@@ -45,19 +45,13 @@ impl Container {
         Ok(Self { first, outside })
     }
 
-    /// Sends the image's stop signal to the entry point. Returns false if that does not handle the signal, which the
-    /// kernel then drops, as for every process 1.
-    pub fn stop(&self) -> bool {
-        Self::handled_stop_signal().is_some_and(|signal| sys::send(self.first, signal))
-    }
-
-    /// The image's stop signal, if the entry point handles it.
-    pub fn handled_stop_signal() -> Option<i32> {
+    /// The image's stop signal, if the entry point handles it. The kernel drops any other signal to a process 1.
+    pub fn handled_stop_signal(entry_point: &Program) -> Option<i32> {
         let runs = fs::read_link("/proc/1/exe").is_ok_and(|file| file.as_os_str() != PROGRAM);
         let config = or_log("cannot read the stop signal", Config::load()).flatten();
         let signal = config.and_then(|config| config.stop_signal());
         let signal = signal.unwrap_or(libc::SIGTERM);
-        (runs && Program::entry_point().handles(signal)).then_some(signal)
+        (runs && entry_point.handles(signal)).then_some(signal)
     }
 
     /// Makes later children start outside the namespace.

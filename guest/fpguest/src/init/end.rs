@@ -110,28 +110,42 @@ pub(super) fn end_programs(signals: &Signals) -> Vec<String> {
 fn end_entry_point(container: &Container, signals: &Signals) -> Vec<String> {
     let begun = Instant::now();
     let entry_point = Program::entry_point();
-    let is_asked = !entry_point.is_shell() && container.stop();
-    if is_asked {
-        return wait_for(vec![entry_point], PROGRAM_TIMEOUT, signals);
+    let is_supervised = entry_point != Program::FIRST;
+    if is_supervised {
+        // The supervisor would start the entry point again.
+        let _has_ended = kill_process(container.first, Signal::STOP);
+    }
+
+    let stop_signal = Container::handled_stop_signal(&entry_point);
+    let ask = || stop_signal.is_some_and(|signal| entry_point.send(signal));
+    if !entry_point.is_shell() && ask() {
+        let late = wait_for(vec![entry_point], PROGRAM_TIMEOUT, signals);
+        if is_supervised && late.is_empty() {
+            end_namespace(container);
+        }
+        return late;
     }
 
     // A shell would end with the command that it waits for, or in its trap, and take its other children along.
-    let _has_ended = kill_process(container.first, Signal::STOP);
-    let has_trap = Container::handled_stop_signal().is_some();
+    let _has_ended = entry_point.send(libc::SIGSTOP);
+    let has_trap = stop_signal.is_some();
     let children = Program::all()
-        .filter(Program::descends_from_entry_point)
+        .filter(|child| child.descends_from_entry_point() && *child != entry_point)
         .filter(|child| !(has_trap && child.is_job_without_handler()));
     let mut late = end_together(children, signals);
-    if container.stop() {
-        let _has_ended = kill_process(container.first, Signal::CONT);
+    if ask() {
+        let _has_ended = entry_point.send(libc::SIGCONT);
         let left = PROGRAM_TIMEOUT.saturating_sub(begun.elapsed()).max(GRACE);
         late.extend(wait_for(vec![entry_point], left, signals));
     }
+    end_namespace(container);
+    late
+}
 
-    // The agent and the client of volumes end with the entry point.
+/// The agent and the client of volumes end with process 1.
+fn end_namespace(container: &Container) {
     sync();
     let _has_ended = kill_process(container.first, Signal::KILL);
-    late
 }
 
 /// Asks programs to end. Returns the names of those that did not end in time.

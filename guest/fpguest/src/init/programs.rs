@@ -3,22 +3,44 @@
 //! In a container, `/proc` shows other process ids than the first process knows. So a program is named by its directory
 //! in `/proc`, which also accepts signals.
 
-use std::{fs::File, num::NonZeroU64, path::PathBuf};
+use std::{
+    fs::{self, File},
+    num::NonZeroU64,
+    path::PathBuf,
+};
 
 use fp_guest::processes::{self, Process};
-use rustix::process::{Signal, pidfd_send_signal};
+
+use super::sys;
 
 /// The timer slack that marks the descendants of an entry point, in nanoseconds: one more than the default. Process 1
 /// also adopts the orphans of other programs, so the tree of processes cannot tell them apart.
 pub const ENTRY_POINT_SLACK: NonZeroU64 = NonZeroU64::new(50_001).unwrap();
 
+/// The supervisor of `fpagent dev` is process 1, and writes the process id of the image's own entry point here.
+const SUPERVISED: &str = "/dev/shm/.fpdev-pid";
+
 /// A process.
+#[derive(Clone, PartialEq, Eq)]
 pub struct Program(Process);
 
 impl Program {
     /// Process 1 of a container.
+    pub const FIRST: Self = Self(Process(1));
+
+    /// Process 1, or the program that it supervises.
     pub fn entry_point() -> Self {
-        Self(Process(1))
+        let id = fs::read_to_string(SUPERVISED).ok();
+        let supervised = id.and_then(|id| Some(Self(Process(id.trim().parse().ok()?))));
+        supervised
+            .filter(|program| {
+                program.parent() == Some(Self::FIRST) && program.descends_from_entry_point()
+            })
+            .unwrap_or(Self::FIRST)
+    }
+
+    fn parent(&self) -> Option<Self> {
+        self.0.related("PPid:").map(Self)
     }
 
     /// All programs but process 1, the agent and the client of volumes. The others need these while they save their work.
@@ -58,16 +80,18 @@ impl Program {
         self.0.read("timerslack_ns").trim().parse() == Ok(ENTRY_POINT_SLACK)
     }
 
-    /// True for a background job of process 1, or a part of one, that SIGTERM would simply kill. Only a shell's trap can
+    /// True for a background job of the entry point, or a part of one, that SIGTERM would simply kill. Only a shell's trap can
     /// know how to end it in order.
     pub fn is_job_without_handler(&self) -> bool {
         if self.handles(libc::SIGTERM) {
             return false;
         }
-        match self.0.related("PPid:") {
+        match self.parent() {
             // A shell starts its background jobs with SIGQUIT ignored.
-            Some(Process(1)) => self.0.has_signal("SigIgn:", libc::SIGQUIT),
-            Some(parent) => Self(parent).is_job_without_handler(),
+            Some(parent) if parent == Self::FIRST || parent == Self::entry_point() => {
+                self.0.has_signal("SigIgn:", libc::SIGQUIT)
+            }
+            Some(parent) => parent.is_job_without_handler(),
             None => false,
         }
     }
@@ -86,11 +110,13 @@ impl Program {
     /// Sends SIGTERM, also to a program that is stopped. Returns whether it is worth waiting for.
     pub fn terminate(&self) -> bool {
         let is_awaited = self.handles(libc::SIGTERM);
-        if let Ok(process) = File::open(self.0.file("")) {
-            let _has_ended = pidfd_send_signal(&process, Signal::TERM)
-                .and_then(|()| pidfd_send_signal(&process, Signal::CONT));
-        }
+        let _has_ended = self.send(libc::SIGTERM) && self.send(libc::SIGCONT);
         is_awaited
+    }
+
+    /// Returns false if the program has ended.
+    pub fn send(&self, signal: i32) -> bool {
+        File::open(self.0.file("")).is_ok_and(|process| sys::send(&process, signal))
     }
 
     /// True if the program can use `signal` to end in order. Any other one ends at once, or not at all.

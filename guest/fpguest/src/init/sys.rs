@@ -2,7 +2,13 @@
 //! namespaces. All of its unsafe code is in this file.
 
 use std::{
-    io, mem::MaybeUninit, os::unix::process::CommandExt as _, process::Command, ptr, time::Duration,
+    fs::File,
+    io,
+    mem::MaybeUninit,
+    os::{fd::AsRawFd as _, unix::process::CommandExt as _},
+    process::Command,
+    ptr,
+    time::Duration,
 };
 
 use rustix::{
@@ -95,10 +101,11 @@ pub fn spawn_in_new_pid_namespace(command: &mut Command) -> io::Result<Pid> {
     Ok(Pid::from_child(&child))
 }
 
-/// Sends a signal, which may be a real-time signal. Returns whether that succeeded.
-pub fn send(process: Pid, signal: i32) -> bool {
-    // SAFETY: kill accesses no memory.
-    unsafe { libc::kill(process.as_raw_pid(), signal) == 0 }
+/// Sends a signal, which may be a real-time signal, to the process of a directory in `/proc`. Returns whether that succeeded.
+pub fn send(process: &File, signal: i32) -> bool {
+    let (process, details) = (process.as_raw_fd(), ptr::null::<libc::siginfo_t>());
+    // SAFETY: without details, the call accesses no memory.
+    unsafe { libc::syscall(libc::SYS_pidfd_send_signal, process, signal, details, 0) == 0 }
 }
 
 /// Flags for file systems without programs and devices.

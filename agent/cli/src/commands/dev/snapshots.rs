@@ -56,10 +56,11 @@ pub(super) const STACK_TTL: Duration = Duration::from_secs(15 * 60);
 const QUEUE: Duration = Duration::from_secs(600);
 
 /// Runs the entry point, and again after each sync once it has ended. Otherwise a server that a typo crashes would stop the VM.
+/// A shutdown finds the entry point by the file with its process id, and sends it the image's stop signal.
 const SUPERVISOR: &str = r#"journal=/var/lib/forkypig/mirror/journal
 while :; do
     echo >/dev/shm/.fpdev-started
-    "$@"
+    "$0" sh -c 'echo $$ >/dev/shm/.fpdev-pid; exec "$@"' "$0" "$@"
     echo "the entry point has ended with exit code $?, and starts again when files change" | "$0" tee /dev/shm/.fpdev-ended
     until [ $journal -nt /dev/shm/.fpdev-started ]; do "$0" sleep 1; done
     "$0" rm /dev/shm/.fpdev-ended
