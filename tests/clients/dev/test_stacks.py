@@ -10,7 +10,7 @@ import time
 import pytest
 from conftest import IMAGES, OPTIONS, Worktree
 
-from support import REPOSITORY, data
+from support import REPOSITORY, data, until
 
 FAILING = """
 def test_fails(stack):
@@ -96,6 +96,30 @@ def test_pytest_keeps_only_the_machine_of_a_failed_test(notes):
     while len(machines()) > 2:
         assert time.monotonic() < deadline
         time.sleep(0.1)
+
+
+def test_a_stack_shortens_no_lifetime_and_survives_the_end_of_its_snapshot(tree):
+    def stack(*snapshot):
+        process = tree.start("dev", "--stack", *snapshot)
+        line = process.stdout.readline()
+        errors = process.communicate()[1]
+        assert line, errors
+        return json.loads(line)["snapshot"]
+
+    first = stack()
+    tree.fp("keep", "snapshot", first, "--forever")
+    assert stack(first) == first and not data("snapshot", "show", first).get("expiresAt")
+
+    tree.fp("fork", f"@{first}", "--name", "own")
+    tree.fp("snapshot", "create", "own", "mine", "--ttl", "10m")
+    end = data("snapshot", "show", "mine")["expiresAt"]
+    assert stack("mine") == "mine" and data("snapshot", "show", "mine")["expiresAt"] == end
+
+    tree.fp("vm", "rm", "--force", "own")
+    for snapshot in ["mine", first]:
+        tree.fp("keep", "snapshot", snapshot, "--ttl", "1s")
+    until(lambda: first not in [one["id"] for one in data("snapshot", "ls")["items"]])
+    assert stack(first) != first
 
 
 def test_playwright_and_vitest_give_each_test_its_own_stack(notes):

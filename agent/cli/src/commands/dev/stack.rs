@@ -3,13 +3,20 @@
 //! The VM lives as long as this command's standard input. If the test's runner is killed, the pipe closes. If this command is
 //! killed too, its lease ends.
 
-use std::{collections::BTreeMap, num::NonZeroU16, rc::Rc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    num::NonZeroU16,
+    rc::Rc,
+    time::{Duration, SystemTime},
+};
 
 use apply::mirror::{self, Link};
-use client::{change, failure::Failure};
-use proto::v1::{ForkRequest, set_serving_request::Change};
+use builder::cluster::{Cluster, PREFIX};
+use client::{ask, change, failure::Failure};
+use proto::v1::{ForkRequest, GetSnapshotRequest, Reason, set_serving_request::Change};
 use serde::Serialize;
 use tokio::task::LocalSet;
+use ulid::Ulid;
 
 use super::{
     ports,
@@ -47,36 +54,8 @@ struct Stack<'a> {
 pub(super) async fn run(dev: &Dev<'_>, snapshot: Option<String>) -> Result<(), Failure> {
     let mut input = terminal::input();
     let serving = with_cluster(dev.context, async |cluster| {
-        let starting = async {
-            let snapshot = match snapshot {
-                Some(snapshot) => snapshot,
-                None => {
-                    snapshots::warm(
-                        dev,
-                        &dev.worktree.list().await?,
-                        Purpose::Tests,
-                        Renewal::IfStale,
-                    )
-                    .await?
-                }
-            };
-            let request = ForkRequest {
-                name: format!(
-                    "test-{}",
-                    ulid::Ulid::generate().to_string()[16..].to_lowercase()
-                ),
-                keep: Some(cluster.lease.keeps()),
-                labels: [("stack".to_owned(), dev.identity.vm.clone())].into(),
-                ..ForkRequest::default()
-            };
-            let (child, renewed) = tokio::join!(
-                snapshots::fork(dev.context, &snapshot, request),
-                cluster.keep(&snapshot, Some(STACK_TTL))
-            );
-            renewed.and(child).map(|child| (snapshot, child.name))
-        };
         let (snapshot, vm) = tokio::select! {
-            started = starting => started?,
+            started = start(dev, cluster, snapshot) => started?,
             None = input.recv() => return Ok(()),
         };
 
@@ -102,6 +81,70 @@ pub(super) async fn run(dev: &Dev<'_>, snapshot: Option<String>) -> Result<(), F
         Ok(())
     });
     serving.await
+}
+
+/// Returns the snapshot, and the name of its new fork.
+async fn start(
+    dev: &Dev<'_>,
+    cluster: Cluster<'_>,
+    earlier: Option<String>,
+) -> Result<(String, String), Failure> {
+    if let Some(snapshot) = earlier {
+        match fork(dev, cluster, &snapshot).await {
+            // A fixture passes an id. A name comes from a user, who wants no other snapshot.
+            Err(failure)
+                if failure.reason == Reason::NotFound && Ulid::from_string(&snapshot).is_ok() =>
+            {
+                eprintln!(
+                    "==> the snapshot of the earlier tests has expired, so this one gets the worktree's present files"
+                );
+            }
+            forked => return Ok((snapshot, forked?)),
+        }
+    }
+
+    let files = dev.worktree.list().await?;
+    let snapshot = snapshots::warm(dev, &files, Purpose::Tests, Renewal::IfStale).await?;
+    let vm = fork(dev, cluster, &snapshot).await?;
+    Ok((snapshot, vm))
+}
+
+async fn fork(dev: &Dev<'_>, cluster: Cluster<'_>, snapshot: &str) -> Result<String, Failure> {
+    let request = ForkRequest {
+        name: format!("test-{}", Ulid::generate().to_string()[16..].to_lowercase()),
+        keep: Some(cluster.lease.keeps()),
+        labels: [("stack".to_owned(), dev.identity.vm.clone())].into(),
+        ..ForkRequest::default()
+    };
+    let (child, renewed) = tokio::join!(
+        snapshots::fork(dev.context, snapshot, request),
+        renew(cluster, snapshot)
+    );
+    match renewed {
+        // The fork reports that, unless it was in time.
+        Err(failure) if failure.reason == Reason::NotFound => {}
+        renewed => renewed?,
+    }
+    Ok(child?.name)
+}
+
+/// Renews only a snapshot in the cache of builds, and never shortens its lifetime.
+async fn renew(cluster: Cluster<'_>, snapshot: &str) -> Result<(), Failure> {
+    let found = ask!(
+        cluster.reach,
+        snapshots.get_snapshot,
+        GetSnapshotRequest {
+            snapshot: snapshot.to_owned()
+        }
+    )?;
+    let end = found
+        .expires_at
+        .and_then(|end| SystemTime::try_from(end).ok());
+    if found.name.starts_with(PREFIX) && end.is_some_and(|end| end < SystemTime::now() + STACK_TTL)
+    {
+        cluster.keep(&found.id, Some(STACK_TTL)).await?;
+    }
+    Ok(())
 }
 
 async fn announce(dev: &Dev<'_>, vm: &str, snapshot: &str) -> Result<(), Failure> {
