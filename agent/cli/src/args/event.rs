@@ -51,7 +51,7 @@ pub struct EventsArgs {
     pub since: String,
     /// Only events of this VM, its snapshots and its operations. Takes a name or an id, also of a
     /// deleted VM.
-    #[arg(long, value_name = "VM", default_value = "", hide_default_value = true)]
+    #[arg(long, value_name = "VM", default_value = "", hide_default_value = true, value_parser = crate::project::vm_name)]
     pub vm: String,
     /// Only events of this kind, such as vm or vm.failed; repeatable.
     #[arg(long = "kind", value_name = "KIND")]

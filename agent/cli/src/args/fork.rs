@@ -57,7 +57,7 @@ pub struct ConstraintArgs {
     /// Avoid nodes that have this VM, or any VM with this label; repeatable.
     ///
     /// If the new VMs have the label themselves (--label), each node takes at most one of them.
-    #[arg(long, value_name = "VM|KEY=VALUE")]
+    #[arg(long, value_name = "VM|KEY=VALUE", value_parser = crate::project::vm_name)]
     pub apart_from: Vec<String>,
 }
 

@@ -171,7 +171,7 @@ pub struct UndoArgs {
     #[arg(value_parser = crate::project::vm_name)]
     pub vm: String,
     /// Number of steps, or a snapshot [default: the last step, or the latest snapshot of a VM without checkpoints].
-    #[arg(value_name = "N|SNAPSHOT")]
+    #[arg(value_name = "N|SNAPSHOT", value_parser = crate::project::vm_name)]
     pub target: Option<String>,
     /// Return to the state that the last undo has left.
     #[arg(long, conflicts_with = "target")]

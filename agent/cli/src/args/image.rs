@@ -58,6 +58,7 @@ fork of the snapshot has, but no memory.")]
         /// Name of the new image.
         name: String,
         /// Snapshot with the disk: SNAPSHOT, @SNAPSHOT or VM@SNAPSHOT.
+        #[arg(value_parser = crate::project::vm_name)]
         snapshot: String,
         #[command(flatten)]
         owner: OwnerArg,

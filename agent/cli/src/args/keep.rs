@@ -70,6 +70,7 @@ pub struct KeepCommand {
     #[arg(value_enum)]
     pub kind: KeepKind,
     /// Name or id of the object.
+    #[arg(value_parser = crate::project::vm_name)]
     pub name: String,
     #[command(flatten)]
     pub keep: KeepArgs,

@@ -158,9 +158,9 @@ fn in_guest(text: &str) -> Result<(String, String), ValueError> {
     let parts = text
         .split_once(':')
         .filter(|(_, path)| path.starts_with('/'));
-    parts
-        .map(|(vm, path)| (vm.to_owned(), path.to_owned()))
-        .ok_or(ValueError::InGuest)
+    let (vm, path) = parts.ok_or(ValueError::InGuest)?;
+    let vm = crate::project::vm_name(vm).unwrap_or_else(|_| vm.to_owned());
+    Ok((vm, path.to_owned()))
 }
 
 fn ids(text: &str) -> Result<(u32, u32), ValueError> {

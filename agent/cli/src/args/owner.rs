@@ -90,6 +90,7 @@ pub struct GrantArgs {
     #[arg(value_enum)]
     pub kind: Shared,
     /// Name or id of the object.
+    #[arg(value_parser = crate::project::vm_name)]
     pub name: String,
     /// The other owner, or `everyone`.
     #[arg(long, value_name = "OWNER")]

@@ -86,12 +86,14 @@ only this snapshot would free now. Both are for one copy.")]
     )]
     Show {
         /// Snapshot: NAME, id, @NAME or VM@NAME.
+        #[arg(value_parser = crate::project::vm_name)]
         snapshot: String,
     },
     /// Name a snapshot. A named snapshot is kept when its last fork is deleted.
     #[command(after_help = "Examples:\n  fpagent snapshot tag 01J9ZK3A golden")]
     Tag {
         /// Name or id of the snapshot.
+        #[arg(value_parser = crate::project::vm_name)]
         snapshot: String,
         /// New name of the snapshot.
         name: String,
@@ -107,6 +109,7 @@ Examples:
     #[command(visible_alias = "warm")]
     Ready {
         /// Name, id or VM@NAME of the snapshot.
+        #[arg(value_parser = crate::project::vm_name)]
         snapshot: String,
         /// Number of forks to keep ready on each node that holds the snapshot, 0 to 1000.
         #[arg(short = 'n', long, value_name = "N")]
@@ -124,6 +127,7 @@ Examples:
   fpagent snapshot show golden           # says replicated when done")]
     Replicate {
         /// Name, id or VM@NAME of the snapshot.
+        #[arg(value_parser = crate::project::vm_name)]
         snapshot: String,
         /// Number of hosts. Additional copies are not deleted.
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -155,7 +159,7 @@ Examples:
 #[derive(Debug, Args)]
 pub struct TreeArgs {
     /// Show only the descendants of this VM or snapshot.
-    #[arg(value_name = "VM|SNAPSHOT")]
+    #[arg(value_name = "VM|SNAPSHOT", value_parser = crate::project::vm_name)]
     pub root: Option<String>,
     /// Print the source of a diagram.
     #[arg(long, value_enum, value_name = "LANGUAGE")]

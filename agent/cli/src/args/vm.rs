@@ -147,7 +147,7 @@ continues unchanged.")]
         #[arg(value_parser = crate::project::vm_name)]
         vm: String,
         /// Snapshot to reset to: SNAPSHOT, @SNAPSHOT or VM@SNAPSHOT.
-        #[arg(long, value_name = "SNAPSHOT")]
+        #[arg(long, value_name = "SNAPSHOT", value_parser = crate::project::vm_name)]
         to: String,
         /// Leave the VM paused.
         #[arg(long)]
