@@ -332,6 +332,8 @@ pub struct Status {
     pub changes: Listing,
     /// When each of `changes` was made, or a later time.
     pub times: BTreeMap<Vec<u8>, Nanos>,
+    /// True if the guest has not seen all of `changes` happen. The time of a deletion or a move may then be too early.
+    pub has_missed_events: bool,
     /// The time of the last change in the directory, even if that has left no difference.
     pub latest: Nanos,
     pub now: Nanos,
@@ -346,6 +348,8 @@ pub struct Update {
     /// Further paths that Git ignores.
     pub ignored: Vec<Vec<u8>>,
     pub notes: Option<Vec<u8>>,
+    /// The texts of earlier bases that a merge may still need. The guest erases the others.
+    pub retained: Vec<Hash>,
     /// The last contents. Earlier ones have come with [`crate::Request::Put`].
     pub chunks: Vec<Chunk>,
 }

@@ -422,6 +422,84 @@ def test_an_undo_between_two_execs_leaves_the_worktree_alone(tree):
     assert tree.sh("cat r.csv") == "results\n"
 
 
+def test_a_boot_does_not_hide_an_undo(tree):
+    def execute(script):
+        tree.fp("exec", ".", "--", "sh", "-ec", f"cd /app; {script}")
+
+    tree.sh("mkdir dir; echo a >dir/a")
+    tree.dev("true")
+    execute("cp text /text; echo draft >text; rm index.html")
+    execute("cp /text text; seq 77 >index.html")
+    tree.dev("true")
+    tree.commit()
+    tree.fp("undo", ".", "2")
+    execute("touch later")
+    for _ in range(2):
+        tree.fp("vm", "restart", ".")
+        tree.dev("true", code=1)
+        assert "never come back: index.html, text" in tree.errors and tree.sh("git status --short") == ""
+    tree.fp("dev", "--ours")
+    assert tree.sh("git status --short") == "?? later\n"
+
+    # Without an undo, all is new work, even if nothing dates it.
+    tree.dev("true")
+    execute("mv dir moved; rm text")
+    tree.fp("vm", "restart", ".")
+    tree.dev("true")
+    assert tree.sh("git status --short") == " D dir/a\n D text\n?? later\n?? moved/\n"
+
+
+def test_a_new_machine_keeps_the_users_settings(tree):
+    def settings():
+        [vm] = data("vm", "ls")["items"]
+        return [vm.get(key) for key in ["network", "ha", "expiresAt", "sleepAfterMs", "checkpoints"]]
+
+    # A policy that has come from the build follows the build.
+    tree.dev("true")
+    tree.sh("""sed -i 's/"--disk"/"--allow", "example.org:443", &/' forkypig.toml""")
+    tree.fp("dev", "--fresh")
+    assert "example.org" in tree.fp("vm", "egress", ".") and "for a day" in tree.errors
+
+    for command in ["vm egress . --egress none", "vm protect . --ha restore", "keep vm . --forever",
+                    "vm sleep . --never", "checkpoints on . --keep 7", "vm expose . 8000"]:
+        tree.fp(*command.split())
+    before = settings()
+    for lost in [["exposed ports"], []]:
+        tree.fp("dev", "--fresh")
+        assert re.findall("old one's (.*)", tree.errors) == lost
+        saved = re.search(r"fork @(\S+)`", tree.errors)[1]
+        assert settings() == before and not data("snapshot", "show", saved).get("expiresAt")
+
+
+def test_the_entry_point_gets_its_stop_signal(tree):
+    (tree / "server.sh").write_text("trap 'echo saved >>/database; exit' INT; touch /up; while :; do sleep 1; done")
+    (tree / "server.py").write_text("""import signal, time
+signal.signal(signal.SIGTERM, lambda *_: None)
+try:
+    open("/up", "w")
+    time.sleep(600)
+except KeyboardInterrupt:
+    open("/database", "a").write("saved\\n")""")
+    python = f"FROM docker-archive:{IMAGES}/python.tar\nWORKDIR /app\n"
+    for start, command in [(DOCKERFILE, '["sh", "server.sh"]'), (python, '["python3", "server.py"]')]:
+        (tree / "Dockerfile").write_text(f"{start}STOPSIGNAL SIGINT\nCMD {command}\nREADY test -e /up\n")
+        tree.dev("true")
+        tree.fp("vm", "restart", ".")
+        assert tree.dev("cat /database") == "saved\n"
+
+
+def test_a_deleted_file_leaves_no_copy_in_the_machine(tree):
+    copies = "cat /var/lib/forkypig/mirror/texts | tr -d '\\0' | grep -c password || true"
+    tree.sh("echo password one >one; echo password two >two")
+    assert tree.dev(copies) == "2\n"
+    tree.sh("rm one")
+    running = tree.pausing("true")
+    tree.sh("rm two")
+    assert tree.dev(copies) == "1\n"
+    running.communicate()
+    assert tree.dev(copies) == "0\n"
+
+
 def test_a_missing_file_gets_an_example(tree):
     (tree / "forkypig.toml").unlink()
     tree.dev("true", code=2)

@@ -113,7 +113,8 @@ impl<'a> Mirror<'a> {
             } else if is_outdated && !takes_outdated {
                 // An apply may have left a new link out, and the guest then keeps it.
                 let is_new_link = node.kind == Kind::Link && !self.base.contains_key(path);
-                if node.exists() && !is_new_link {
+                // A deletion without a known time may also be work after the undo.
+                if (node.exists() || self.status.has_missed_events) && !is_new_link {
                     discarded.push(names::show(path));
                 }
                 update
@@ -284,6 +285,15 @@ impl<'a> Mirror<'a> {
         Ok(self.worktree.note_overtaken(&earlier)?)
     }
 
+    /// Must be called when no command is running, and all changes have come back. The guest erases the versions too.
+    pub async fn forget_versions(&mut self) -> Result<(), Failure> {
+        if self.worktree.overtaken()?.is_empty() {
+            return Ok(());
+        }
+        self.worktree.forget_overtaken()?;
+        self.update(Update::default()).await.map(drop)
+    }
+
     /// Keeps the changes of a new guest from coming back. New files stay as its own, and the next sync overwrites the others.
     pub async fn disown_changes(&mut self) -> Result<(), Failure> {
         self.is_new = true;
@@ -407,7 +417,13 @@ impl<'a> Mirror<'a> {
     async fn update(&mut self, update: Update) -> Result<bool, Failure> {
         let token = Ulid::generate().0;
         let (entries, ignored) = (update.entries.clone(), update.ignored.clone());
-        let request = Request::Mirror(MirrorRequest::Update(Update { token, ..update }));
+        let versions = self.worktree.overtaken()?.into_values().flatten();
+        let retained = versions.map(|version| version.node.hash).collect();
+        let request = Request::Mirror(MirrorRequest::Update(Update {
+            token,
+            retained,
+            ..update
+        }));
         match self.link.ask(&request).await? {
             Reply::Edited(edited) if edited.is_empty() => {}
             Reply::Edited(_) => return Ok(false),

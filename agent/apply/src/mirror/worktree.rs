@@ -150,8 +150,7 @@ impl Worktree {
         write(&self.state.join("overtaken"), versions)
     }
 
-    /// Must be called when no command is running, and all changes have come back.
-    pub fn forget_overtaken(&self) -> Result<(), Failure> {
+    pub(super) fn forget_overtaken(&self) -> Result<(), Failure> {
         unless_missing(fs::remove_file(self.state.join("overtaken"))).map_err(local)
     }
 

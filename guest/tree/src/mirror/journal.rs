@@ -1,21 +1,25 @@
-//! Keeps the base through a boot of the guest. Both files only grow, so an update costs as much as its own paths.
+//! Keeps the base through a boot of the guest. An update writes only its own paths and texts.
 //!
 //! | file | content |
 //! |---|---|
 //! | `journal` | An [`Entry`] for each update, after its length |
-//! | `texts` | Each text that the base has had, for merges with edits on the user's computer |
+//! | `texts` | The texts of the base and of [`Update::retained`], for merges with edits on the user's computer |
+//!
+//! Any other text is erased, because images and shares of the VM have this file too. New texts fill the gaps.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashSet},
     fs::{DirBuilder, File},
     io::{self, Read as _, Write as _},
-    os::unix::fs::DirBuilderExt as _,
+    ops::Range,
+    os::unix::fs::{DirBuilderExt as _, FileExt as _},
     path::Path,
 };
 
+use rustix::fs::{FallocateFlags, fallocate};
 use serde::{Deserialize, Serialize};
 
-use super::{Base, Revision, revise};
+use super::{Base, Revision, Update, revise};
 use crate::{
     message::{Hash, LENGTH, Piece, Place, decode, encode},
     root::{Root, read_range},
@@ -24,8 +28,9 @@ use crate::{
 pub struct Journal {
     file: File,
     texts: File,
-    /// Where each text begins.
-    offsets: BTreeMap<Hash, u64>,
+    /// Where each text is.
+    ranges: BTreeMap<Hash, Range<u64>>,
+    retained: Vec<Hash>,
     pub base: Base,
     pub token: u128,
     pub notes: Vec<u8>,
@@ -35,7 +40,8 @@ pub struct Journal {
 struct Entry {
     token: u128,
     revisions: Vec<Revision>,
-    offsets: BTreeMap<Hash, u64>,
+    ranges: BTreeMap<Hash, Range<u64>>,
+    retained: Vec<Hash>,
     notes: Option<Vec<u8>>,
 }
 
@@ -45,18 +51,21 @@ impl Journal {
             .recursive(true)
             .mode(0o700)
             .create(directory)?;
-        let open = |name| {
+        let open = |name, appends| {
             let mut options = File::options();
             options
                 .read(true)
-                .append(true)
+                .write(true)
+                .append(appends)
+                .truncate(false)
                 .create(true)
                 .open(directory.join(name))
         };
         let mut journal = Self {
-            file: open("journal")?,
-            texts: open("texts")?,
-            offsets: BTreeMap::new(),
+            file: open("journal", true)?,
+            texts: open("texts", false)?,
+            ranges: BTreeMap::new(),
+            retained: Vec::new(),
             base: Base::new(),
             token: 0,
             notes: Vec::new(),
@@ -73,23 +82,23 @@ impl Journal {
         }
         // A power cut may have left a part of an entry.
         journal.file.set_len((bytes.len() - rest.len()) as u64)?;
+
+        // It may also have prevented an erasure.
+        journal.forget_unused();
+        journal.erase(journal.gaps())?;
         Ok(journal)
     }
 
     /// Records an update whose files are in `root` already.
-    pub fn append(
-        &mut self,
-        root: &mut Root,
-        token: u128,
-        mut revisions: Vec<Revision>,
-        notes: Option<Vec<u8>>,
-    ) -> io::Result<()> {
-        let mut offsets = BTreeMap::new();
-        for Revision { path, synced, .. } in &mut revisions {
+    pub fn append(&mut self, root: &mut Root, mut update: Update) -> io::Result<()> {
+        let mut gaps = self.gaps();
+        let mut end = self.texts.metadata()?.len();
+        let mut ranges = BTreeMap::new();
+        for Revision { path, synced, .. } in &mut update.entries {
             let node = &mut synced.node;
             if !node.is_text
-                || self.offsets.contains_key(&node.hash)
-                || offsets.contains_key(&node.hash)
+                || self.ranges.contains_key(&node.hash)
+                || ranges.contains_key(&node.hash)
             {
                 continue;
             }
@@ -97,19 +106,27 @@ impl Journal {
             if root.read(path, &(0..node.size), &mut text).is_ok()
                 && blake3::hash(&text) == node.hash
             {
-                offsets.insert(node.hash, self.texts.metadata()?.len());
-                self.texts.write_all(&text)?;
+                let gap = gaps.iter_mut().find(|gap| gap.end - gap.start >= node.size);
+                let next = gap.map_or(&mut end, |gap| &mut gap.start);
+                self.texts.write_all_at(&text, *next)?;
+                ranges.insert(node.hash, *next..*next + node.size);
+                *next += node.size;
             } else {
                 // A program has changed the file again. Without this version, an edit on both sides is a conflict.
                 node.is_text = false;
             }
         }
 
+        // The next boot must not take an erased text for a retained one.
+        update
+            .retained
+            .retain(|hash| self.ranges.contains_key(hash));
         let entry = Entry {
-            token,
-            revisions,
-            offsets,
-            notes,
+            token: update.token,
+            revisions: update.entries,
+            ranges,
+            retained: update.retained,
+            notes: update.notes,
         };
         let length = self.file.metadata()?.len();
         let written = self
@@ -121,12 +138,45 @@ impl Journal {
         }
         written?;
         self.replay(entry);
-        self.file.sync_data()
+        self.file.sync_data()?;
+
+        let unused = self.forget_unused();
+        self.erase(unused)
+    }
+
+    /// Returns the ranges of the forgotten texts.
+    fn forget_unused(&mut self) -> Vec<Range<u64>> {
+        let texts = self.base.values().filter(|one| one.node.is_text);
+        let current = texts.map(|one| &one.node.hash);
+        let needed = HashSet::<_>::from_iter(current.chain(&self.retained));
+        let unused = self.ranges.extract_if(.., |hash, _| !needed.contains(hash));
+        unused.map(|(_, range)| range).collect()
+    }
+
+    /// The unused parts of the file before its last text.
+    fn gaps(&self) -> Vec<Range<u64>> {
+        let mut used = Vec::from_iter(self.ranges.values().filter(|range| !range.is_empty()));
+        used.sort_unstable_by_key(|range| range.start);
+        let starts = [0].into_iter().chain(used.iter().map(|range| range.end));
+        let gaps = starts.zip(&used).map(|(start, next)| start..next.start);
+        gaps.filter(|gap| !gap.is_empty()).collect()
+    }
+
+    /// Also erases all after the last text.
+    fn erase(&self, ranges: Vec<Range<u64>>) -> io::Result<()> {
+        let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        for range in ranges.iter().filter(|range| !range.is_empty()) {
+            fallocate(&self.texts, hole, range.start, range.end - range.start)?;
+        }
+        let used = self.ranges.values().filter(|range| !range.is_empty());
+        self.texts
+            .set_len(used.map(|range| range.end).max().unwrap_or(0))
     }
 
     fn replay(&mut self, entry: Entry) {
         self.token = entry.token;
-        self.offsets.extend(entry.offsets);
+        self.ranges.extend(entry.ranges);
+        self.retained = entry.retained;
         if let Some(notes) = entry.notes {
             self.notes = notes;
         }
@@ -142,7 +192,7 @@ impl Journal {
             match place {
                 Place::Path(path) => root.read(path, range, &mut bytes)?,
                 Place::Recorded(hash) => {
-                    let offset = self.offsets.get(hash).ok_or(io::ErrorKind::NotFound)?;
+                    let offset = self.ranges.get(hash).ok_or(io::ErrorKind::NotFound)?.start;
                     read_range(
                         &self.texts,
                         &(offset + range.start..offset + range.end),
@@ -152,5 +202,69 @@ impl Journal {
             }
         }
         Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::mirror::Synced;
+
+    /// Makes `text` the base of the file `name`. An empty text deletes it.
+    fn sync(journal: &mut Journal, top: &Path, name: &str, text: &str, retained: &[&str]) {
+        fs::write(top.join(name), text).unwrap();
+        if text.is_empty() {
+            fs::remove_file(top.join(name)).unwrap();
+        }
+        let mut root = Root::open(top).unwrap();
+        let revision = Revision {
+            path: name.into(),
+            synced: Synced {
+                node: root.node(name.as_bytes()).unwrap(),
+                is_guests_own: false,
+            },
+            replaces: None,
+        };
+        let update = Update {
+            entries: vec![revision],
+            retained: retained.iter().map(|text| hash(text)).collect(),
+            ..Update::default()
+        };
+        journal.append(&mut root, update).unwrap();
+    }
+
+    fn hash(text: &str) -> Hash {
+        blake3::hash(text.as_bytes()).into()
+    }
+
+    #[test]
+    fn only_needed_texts_stay_and_new_ones_fill_the_gaps() {
+        let directory = tempfile::tempdir().unwrap();
+        let top = directory.path();
+        let texts = || fs::read_to_string(top.join("texts")).unwrap();
+        let mut journal = Journal::open(top).unwrap();
+        for (name, text) in [
+            ("a", "secret"),
+            ("b", "old"),
+            ("twin", "old"),
+            ("c", "last"),
+        ] {
+            sync(&mut journal, top, name, text, &[]);
+        }
+
+        sync(&mut journal, top, "a", "", &[]);
+        sync(&mut journal, top, "twin", "", &[]);
+        assert_eq!(texts(), "\0\0\0\0\0\0oldlast");
+        sync(&mut journal, top, "b", "new", &["old", "secret"]);
+
+        let mut journal = Journal::open(top).unwrap();
+        assert_eq!(texts(), "new\0\0\0oldlast");
+        assert_eq!(journal.ranges[&hash("old")], 6..9);
+        sync(&mut journal, top, "c", "secret", &[]);
+        assert_eq!(texts().replace('\0', ""), "newsecret");
+        sync(&mut journal, top, "c", "", &[]);
+        assert_eq!(texts(), "new");
     }
 }

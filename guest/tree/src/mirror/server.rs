@@ -11,6 +11,7 @@ use std::{
 use super::{
     MirrorRequest, Status, Update, Verdicts,
     journal::Journal,
+    times::Times,
     watch::Watch,
     writes::{self, Planned},
 };
@@ -40,7 +41,7 @@ impl Server {
     /// Mirrors into `directory`, and keeps its own files in `state`.
     pub fn new(directory: PathBuf, state: PathBuf) -> io::Result<Self> {
         Ok(Self {
-            watch: Watch::new(&directory)?,
+            watch: Watch::new(&directory, Times::load(state.join("floor")))?,
             directory,
             journal: Journal::open(&state)?,
             records: state.join("records"),
@@ -194,15 +195,14 @@ impl Server {
             }
         }
         self.watch
-            .add_verdicts(update.ignored.into_iter().map(|path| (path, true)));
+            .add_verdicts(update.ignored.iter().map(|path| (path.clone(), true)));
         root.forget_directories();
 
         // The base must not be ahead of the disk. After a power cut, a damaged file would look like new work, and come back.
         if update.entries.iter().any(|one| one.replaces.is_none()) {
             rustix::fs::syncfs(File::open(&self.directory)?)?;
         }
-        self.journal
-            .append(root, update.token, update.entries, update.notes)?;
+        self.journal.append(root, update)?;
         Ok(Vec::new())
     }
 }

@@ -53,10 +53,8 @@ pub struct Watch {
 }
 
 impl Watch {
-    pub fn new(directory: &Path) -> io::Result<Self> {
+    pub fn new(directory: &Path, times: Times) -> io::Result<Self> {
         let top = directory.canonicalize()?;
-        let mut times = Times::default();
-        times.assume_all_changed();
         Ok(Self {
             top_mount: mounts::read()?.remove(top.as_os_str().as_bytes()),
             top,
@@ -83,7 +81,7 @@ impl Watch {
             };
             if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
                 self.suspects.insert(Vec::new());
-                self.times.assume_all_changed();
+                self.times.has_missed_events = true;
             } else if let Some(directory) = self.directories.get(&event.wd()) {
                 let name = event.file_name().map_or(&[][..], |name| name.to_bytes());
                 let path = names::join(directory, name);
@@ -268,7 +266,7 @@ impl Watch {
             .as_deref()
             != Some(directory)
         {
-            self.times.note(&self.top, directory, directory);
+            self.times.note_unwatched(&self.top, directory);
         }
         self.watched.insert(directory.to_vec());
         Ok(())

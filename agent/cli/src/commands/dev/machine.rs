@@ -17,10 +17,8 @@ use client::{
     failure::{Failure, FailureKind},
     reach::Reach,
 };
-use domain::WORKTREE_LABEL;
 use proto::v1::{
-    ApplyOptions, CheckpointPolicy, ForkRequest, GetVmRequest, PowerAction, Reason, VmState,
-    WaitFor, WaitVmRequest,
+    ApplyOptions, GetVmRequest, PowerAction, Reason, Vm, VmState, WaitFor, WaitVmRequest,
 };
 use tokio::{
     join,
@@ -30,6 +28,7 @@ use tree::mirror::{COMMAND_ID, Listing, below};
 
 use super::{
     inputs::{self, Inputs},
+    kept,
     session::{Dev, Renewal, UNREVIEWED},
     snapshots::{self, Notes, Purpose},
 };
@@ -37,16 +36,15 @@ use crate::{
     args::work::ExecArgs,
     commands::{
         exec,
-        worktree_vm::{COMMANDS, LIFETIME, renew_lifetime, save_requests, ttl},
+        worktree_vm::{COMMANDS, renew_lifetime, save_requests},
     },
     context::Context,
     output::printable,
     views::history::change_text,
 };
 
-/// How long the state of a replaced machine is kept.
+/// How long the state of a replaced machine is kept, unless the user has given the machine a longer lifetime.
 const REPLACED_FOR: Duration = Duration::from_secs(24 * 3600);
-const SLEEP_AFTER: Duration = Duration::from_secs(15 * 60);
 /// How long to wait for [`is_clean_after`] when a command has ended. It has no answer if the command was aborted.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 /// How often a sync begins again because a file has changed under it.
@@ -210,7 +208,7 @@ impl<'a> Machine<'a> {
             if self.check_unused().is_err() {
                 mirror.remember_versions(&files)?;
             } else {
-                self.dev.worktree.forget_overtaken()?;
+                mirror.forget_versions().await?;
             }
             match mirror.send(&files).await {
                 Ok(true) => break (mirror, files),
@@ -266,37 +264,38 @@ impl<'a> Machine<'a> {
             let mirror = self.look().await?;
             self.bring_back(mirror).await?;
             *files = self.dev.worktree.list().await?;
-            self.save().await?;
+            let old = ask!(
+                self.reach(),
+                vms.get_vm,
+                GetVmRequest {
+                    vm: self.link.vm.clone()
+                }
+            )?;
+            self.save(&old).await?;
+            kept::remember(self.dev, &old)?;
             self.delete().await?;
         }
 
-        let request = ForkRequest {
-            name: self.link.vm.clone(),
-            labels: [(WORKTREE_LABEL.to_owned(), self.link.vm.clone())].into(),
-            keep: Some(ttl(LIFETIME)),
-            sleep_after_ms: units::millis(SLEEP_AFTER),
-            checkpoints: Some(CheckpointPolicy {
-                enabled: true,
-                ..CheckpointPolicy::default()
-            }),
-            ..ForkRequest::default()
-        };
         self.dev.worktree.forget_returned()?;
-        snapshots::fork(self.context(), &warm, request).await?;
+        let replaced = kept::create(self.dev, self.reach(), &warm).await?;
         let mut mirror = self
             .look()
             .await?
             .ok_or_else(|| Failure::refused("the new machine was deleted", ""))?;
         // What the entry point has written since the snapshot's last sync is no work of this worktree.
         mirror.disown_changes().await?;
+        if let Some(old) = replaced {
+            kept::protect(self.reach(), old).await?;
+        }
         Ok(mirror)
     }
 
     /// Keeps the machine's state, which may be a database with the user's data.
-    async fn save(&self) -> Result<(), Failure> {
+    async fn save(&self, old: &Vm) -> Result<(), Failure> {
         let vm = self.link.vm.clone();
         let message = "before `fpagent dev` replaced it".to_owned();
-        let keep = Some(ttl(REPLACED_FOR));
+        let lifetime = kept::longer_lifetime(old);
+        let keep = kept::keep_for(lifetime.unwrap_or(REPLACED_FOR));
         let name = format!(
             "{vm}-{}",
             ulid::Ulid::generate().to_string()[..10].to_lowercase()
@@ -311,8 +310,13 @@ impl<'a> Machine<'a> {
                 keep: keep
             }
         )?;
+        let time = match lifetime {
+            None => "for a day",
+            Some(Duration::MAX) => "until you delete the snapshot",
+            Some(_) => "for the rest of its lifetime",
+        };
         eprintln!(
-            "==> for a day, `fpagent fork @{}` gives you the old machine",
+            "==> {time}, `fpagent fork @{}` gives you the old machine",
             saved.name
         );
         Ok(())

@@ -8,6 +8,7 @@
 //! [`snapshots`] builds the first three, which all worktrees of a repository share. [`apply::mirror`] syncs the files.
 
 mod inputs;
+mod kept;
 mod machine;
 mod ports;
 mod session;

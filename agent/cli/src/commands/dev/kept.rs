@@ -1,0 +1,181 @@
+//! Creates the VM of a worktree with the settings that the user has given to the VM that it replaces.
+//!
+//! The old VM is deleted first, because both have one name. Its description waits in a file, so that a command that fails in
+//! between loses no setting.
+
+use std::{
+    fs, io,
+    time::{Duration, SystemTime},
+};
+
+use client::{ask, change, failure::Failure, reach::Reach};
+use domain::WORKTREE_LABEL;
+use prost::Message;
+use proto::v1::{
+    CheckpointPolicy, EgressPolicy, EgressScope, ForkRequest, GetVmRequest, Keep, NetworkKind,
+    OnHostLoss, ProtectVmRequest, Vm,
+};
+
+use super::{session::Dev, snapshots};
+use crate::commands::worktree_vm::{LIFETIME, ttl};
+
+/// A file in the worktree's state, with the VM that is being replaced.
+const REPLACED: &str = "replaced";
+/// A file in the worktree's state, with the egress policy that its VM has got from the build. Any other one is the user's.
+const BUILT_EGRESS: &str = "built-egress";
+const SLEEP_AFTER: Duration = Duration::from_secs(15 * 60);
+/// How far the cluster's clock may be ahead.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(3600);
+
+/// Must be called before `old` is deleted.
+pub(super) fn remember(dev: &Dev<'_>, old: &Vm) -> io::Result<()> {
+    write(dev, REPLACED, old)
+}
+
+/// How long the user has asked to keep a VM, if that is longer than usual. [`Duration::MAX`] is for ever.
+pub(super) fn longer_lifetime(vm: &Vm) -> Option<Duration> {
+    let Some(end) = vm.expires_at else {
+        return vm.lease.is_empty().then_some(Duration::MAX);
+    };
+    let left = SystemTime::try_from(end)
+        .ok()?
+        .duration_since(SystemTime::now())
+        .ok();
+    left.filter(|left| *left > LIFETIME + CLOCK_TOLERANCE)
+}
+
+pub(super) fn keep_for(time: Duration) -> Option<Keep> {
+    (time != Duration::MAX).then(|| ttl(time))
+}
+
+/// Forks the snapshot `warm`. Returns the replaced VM, for [`protect`].
+pub(super) async fn create(
+    dev: &Dev<'_>,
+    reach: &Reach,
+    warm: &str,
+) -> Result<Option<Vm>, Failure> {
+    let name = &dev.identity.vm;
+    let mut request = ForkRequest {
+        name: name.clone(),
+        keep: Some(ttl(LIFETIME)),
+        sleep_after_ms: units::millis(SLEEP_AFTER),
+        checkpoints: Some(CheckpointPolicy {
+            enabled: true,
+            ..CheckpointPolicy::default()
+        }),
+        ..ForkRequest::default()
+    };
+    let old: Option<Vm> = read(dev, REPLACED)?;
+    if let Some(old) = &old {
+        let built: Option<EgressPolicy> = read(dev, BUILT_EGRESS)?;
+        request.egress = egress(old).filter(|policy| Some(policy) != built.as_ref());
+        request.keep = keep_for(longer_lifetime(old).unwrap_or(LIFETIME));
+        request.sleep_after_ms = old.sleep_after_ms;
+        request.checkpoints = Some(old.checkpoints.unwrap_or_default());
+        request.labels.clone_from(&old.labels);
+    }
+    request
+        .labels
+        .insert(WORKTREE_LABEL.to_owned(), name.clone());
+
+    let is_egress_built = request.egress.is_none();
+    if !is_egress_built {
+        remove(dev, BUILT_EGRESS)?;
+    }
+    snapshots::fork(dev.context, warm, request).await?;
+    let new = ask!(reach, vms.get_vm, GetVmRequest { vm: name.clone() })?;
+    if is_egress_built && let Some(policy) = egress(&new) {
+        write(dev, BUILT_EGRESS, &policy)?;
+    }
+
+    let Some(old) = old else { return Ok(None) };
+    remove(dev, REPLACED)?;
+    let lost = lost_settings(&old, &new);
+    if !lost.is_empty() {
+        eprintln!(
+            "==> the new machine does not get the old one's {}",
+            lost.join(", ")
+        );
+    }
+    Ok(Some(old))
+}
+
+/// `None` for a VM without a network.
+fn egress(vm: &Vm) -> Option<EgressPolicy> {
+    let network = vm
+        .network
+        .as_ref()
+        .filter(|network| network.kind() != NetworkKind::None)?;
+    let scope = if network.no_egress {
+        EgressScope::None
+    } else {
+        EgressScope::All
+    };
+    Some(network.egress.clone().unwrap_or_else(|| EgressPolicy {
+        scope: scope.into(),
+        ..EgressPolicy::default()
+    }))
+}
+
+/// Gives the new VM the protection of the `old` one.
+pub(super) async fn protect(reach: &Reach, mut old: Vm) -> Result<(), Failure> {
+    let is_restored = old.on_host_loss() == OnHostLoss::Restore;
+    match &mut old.snapshots {
+        None if !is_restored => return Ok(()),
+        // A restore implies two copies. A cluster with one node would refuse an explicit request for them.
+        Some(schedule) if is_restored && schedule.replicas == 2 => schedule.replicas = 1,
+        _ => {}
+    }
+
+    let request = ProtectVmRequest {
+        vm: old.name,
+        stop_snapshots: old.snapshots.is_none(),
+        snapshots: old.snapshots,
+        on_host_loss: old.on_host_loss,
+        request_id: ulid::Ulid::generate().to_string(),
+    };
+    let protected = change!(reach, vms.protect_vm, request).map(drop);
+    protected.map_err(|failure| {
+        failure.and("the new machine is not protected until you repeat `fpagent vm protect`")
+    })
+}
+
+fn lost_settings(old: &Vm, new: &Vm) -> Vec<&'static str> {
+    let is_smaller = new.cpus < old.cpus
+        || new.memory_bytes < old.memory_bytes
+        || new.disk_bytes < old.disk_bytes;
+    let settings = [
+        ("size", is_smaller),
+        ("volumes", old.volumes != new.volumes),
+        ("layers", old.layers != new.layers),
+        ("rate limits", old.rates != new.rates),
+        ("exposed ports", old.exposed != new.exposed),
+        ("lease", old.lease != new.lease),
+        ("shares", old.sharing != new.sharing),
+    ];
+    settings
+        .into_iter()
+        .filter_map(|(name, is_lost)| is_lost.then_some(name))
+        .collect()
+}
+
+fn read<T: Message + Default>(dev: &Dev<'_>, name: &str) -> io::Result<Option<T>> {
+    match fs::read(dev.worktree.state.join(name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        bytes => Ok(Some(T::decode(&*bytes?).map_err(io::Error::other)?)),
+    }
+}
+
+fn write(dev: &Dev<'_>, name: &str, value: &impl Message) -> io::Result<()> {
+    let path = dev.worktree.state.join(name);
+    let new = path.with_extension("new");
+    fs::write(&new, value.encode_to_vec())?;
+    fs::rename(new, path)
+}
+
+fn remove(dev: &Dev<'_>, name: &str) -> io::Result<()> {
+    match fs::remove_file(dev.worktree.state.join(name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
