@@ -486,7 +486,7 @@ pub struct WorkerJob {
     /// The Unix socket of the API.
     #[prost(string, tag = "1")]
     pub socket: ::prost::alloc::string::String,
-    #[prost(oneof = "worker_job::Work", tags = "2, 3, 4, 5")]
+    #[prost(oneof = "worker_job::Work", tags = "2, 3, 4, 5, 6")]
     pub work: ::core::option::Option<worker_job::Work>,
 }
 /// Nested message and enum types in `WorkerJob`.
@@ -501,6 +501,8 @@ pub mod worker_job {
         Pull(super::super::super::v1::PullSnapshotRequest),
         #[prost(message, tag = "5")]
         PullImage(super::PullImageJob),
+        #[prost(message, tag = "6")]
+        ResolveTag(super::ResolveTagJob),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -513,6 +515,14 @@ pub struct PullImageJob {
     /// The folder with the kernel and the initrd.
     #[prost(string, tag = "3")]
     pub guest: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResolveTagJob {
+    #[prost(message, optional, tag = "1")]
+    pub request: ::core::option::Option<super::super::v1::ResolveTagRequest>,
+    /// URLs of mirrors of Docker Hub.
+    #[prost(string, repeated, tag = "2")]
+    pub mirrors: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BuildJob {
@@ -553,7 +563,7 @@ pub struct BuildJob {
     #[prost(bool, tag = "14")]
     pub nested: bool,
 }
-/// The answer of a worker: the snapshot of a build, a transfer, the id of an image, or an error.
+/// The answer of a worker: the snapshot of a build, a transfer, the id of an image, a digest, or an error.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WorkerResult {
     #[prost(string, tag = "1")]
@@ -566,6 +576,8 @@ pub struct WorkerResult {
     pub failed_step: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
     pub image: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub digest: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EndStepRequest {

@@ -6053,6 +6053,21 @@ pub struct PullImageResponse {
     #[prost(message, optional, tag = "2")]
     pub image: ::core::option::Option<Image>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResolveTagRequest {
+    /// `\[REGISTRY/\]NAME\[:TAG\]`. Without a registry, Docker Hub.
+    #[prost(string, tag = "1")]
+    pub reference: ::prost::alloc::string::String,
+    /// Credentials for the registry. They are not stored.
+    #[prost(message, optional, tag = "2")]
+    pub login: ::core::option::Option<RegistryLogin>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResolveTagResponse {
+    /// Digest of the image's manifest or index.
+    #[prost(string, tag = "1")]
+    pub digest: ::prost::alloc::string::String,
+}
 /// The result of a push or a pull.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RegistryTransfer {
@@ -6081,6 +6096,8 @@ crate::rpc::codec::payload!(RegistryTransfer);
 crate::rpc::codec::payload!(PullSnapshotRequest);
 crate::rpc::codec::payload!(PullImageRequest);
 crate::rpc::codec::payload!(PullImageResponse);
+crate::rpc::codec::payload!(ResolveTagRequest);
+crate::rpc::codec::payload!(ResolveTagResponse);
 pub mod archive_service_client {
     crate::rpc::client::client!(ArchiveServiceClient);
 
@@ -6139,6 +6156,17 @@ pub mod archive_service_client {
                 request.into_request().map(crate::rpc::client::one),
             )
         }
+        /// Makes the answering node ask a registry which container image a tag stands for, within the owner's egress limit.
+        /// Fails after four seconds.
+        pub fn resolve_tag(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ResolveTagRequest>,
+        ) -> crate::rpc::Reply<'_, super::ResolveTagResponse> {
+            self.0.call_for_message(
+                "/forkypig.v1.ArchiveService/ResolveTag",
+                request.into_request().map(crate::rpc::client::one),
+            )
+        }
     }
 }
 pub mod archive_service_server {
@@ -6179,6 +6207,12 @@ pub mod archive_service_server {
         ) -> impl Future<
             Output = Result<crate::rpc::Answers<super::PullImageResponse>, tonic::Status>,
         > + Send;
+        /// Makes the answering node ask a registry which container image a tag stands for, within the owner's egress limit.
+        /// Fails after four seconds.
+        fn resolve_tag(
+            &self,
+            request: tonic::Request<super::ResolveTagRequest>,
+        ) -> impl Future<Output = Result<super::ResolveTagResponse, tonic::Status>> + Send;
     }
 
     pub const SERVICE_NAME: &str = "forkypig.v1.ArchiveService";
@@ -6227,6 +6261,14 @@ pub mod archive_service_server {
                     Box::pin(async move {
                         let answer = T::pull_image(&service, server::decode(request)?).await?;
                         Ok(tonic::Response::new(server::many(answer)))
+                    })
+                }))
+            }
+            "/forkypig.v1.ArchiveService/ResolveTag" => {
+                call.receive_message(Box::new(move |request| {
+                    Box::pin(async move {
+                        let answer = T::resolve_tag(&service, server::decode(request)?).await?;
+                        Ok(tonic::Response::new(server::one(Box::new(answer))))
                     })
                 }))
             }

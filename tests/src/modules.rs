@@ -292,7 +292,7 @@ fn cycles_are_found_through_exports_and_paths() {
 fn only_the_domain_asks_for_old_features() {
     let grep = std::process::Command::new("grep")
         .args(["-rhE", "--include=*.rs", "--exclude-dir=node_modules"])
-        .arg(r"has_feature\(|state(\(\))?\.(version|features\.contains)")
+        .arg(r"has_feature\(|state(\(\))?\.(version\b|features\.contains)")
         .args(["agent", "raft/src"])
         .current_dir(repository())
         .output()

@@ -16,14 +16,14 @@ use control::builds::{
 };
 use domain::names;
 use futures::StreamExt as _;
-use gateway::digests::DIGEST_QUERY;
 use proto::{
     peer::worker_job::Work,
     rpc::Answers,
     v1::{
         ExportSnapshotRequest, ExportSnapshotResponse, ImportSnapshotRequest,
         ImportSnapshotResponse, PullImageRequest, PullImageResponse, PullSnapshotRequest,
-        PushSnapshotRequest, RegistryTransfer, archive_service_server::ArchiveService,
+        PushSnapshotRequest, RegistryTransfer, ResolveTagRequest, ResolveTagResponse,
+        archive_service_server::ArchiveService,
     },
 };
 use tokio::sync::mpsc;
@@ -142,17 +142,26 @@ impl ArchiveService for ArchiveApi {
     ) -> Result<Answers<PullImageResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let user = user_for(&by.owner, role(&request).and_then(requester).as_ref());
-        let mut request = request.into_inner();
+        let request = request.into_inner();
         audit::about(|| format!("image from {}", request.reference));
-        if let Some(reference) = request.reference.strip_suffix(DIGEST_QUERY) {
-            check_reference(reference)?;
-            request.reference = reference.to_owned();
-            return Ok(self.puller.digest(user, request).await?);
-        }
         check_reference(&request.reference)?;
 
         let answers = self.puller.pull(by, user, request, deadline).await?;
         Ok(answers)
+    }
+
+    async fn resolve_tag(
+        &self,
+        request: Request<ResolveTagRequest>,
+    ) -> Result<ResolveTagResponse, Status> {
+        let (by, _) = asked(&request)?;
+        let user = user_for(&by.owner, role(&request).and_then(requester).as_ref());
+        let request = request.into_inner();
+        audit::about(|| format!("tag {}", request.reference));
+        check_reference(&request.reference)?;
+
+        let digest = self.puller.digest(user, request).await?;
+        Ok(ResolveTagResponse { digest })
     }
 }
 

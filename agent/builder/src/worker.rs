@@ -13,7 +13,7 @@ use client::{
 use container::image::{Location, Login, Pull};
 use prost::Message as _;
 use proto::{
-    peer::{PullImageJob, WorkerJob, WorkerResult, worker_job::Work},
+    peer::{PullImageJob, ResolveTagJob, WorkerJob, WorkerResult, worker_job::Work},
     v1::RegistryLogin,
 };
 
@@ -55,6 +55,7 @@ async fn carry_out(job: WorkerJob, result: &mut WorkerResult) -> Result<(), Fail
             result.snapshot = template::build(&reach, &build, &mut result.failed_step).await?
         }
         Work::PullImage(job) => result.image = pull_image(&reach, job).await?,
+        Work::ResolveTag(job) => result.digest = resolve_tag(job).await?,
         Work::Push(push) => {
             result.transfer = Some(
                 registry::push(
@@ -83,22 +84,26 @@ async fn carry_out(job: WorkerJob, result: &mut WorkerResult) -> Result<(), Fail
     Ok(())
 }
 
-/// Returns the id of the image. A job without the guest's files imports nothing, and returns the registry's digest.
-async fn pull_image(reach: &Reach, job: PullImageJob) -> Result<String, Failure> {
+async fn resolve_tag(job: ResolveTagJob) -> Result<String, Failure> {
     let request = job.request.unwrap_or_default();
     let pull = Pull {
         login: job_login(request.login),
-        ..import::pull(&job.mirrors, request.refresh)
+        ..import::pull(&job.mirrors, true)
     };
-    if job.guest.is_empty() {
-        let folder = WorkFolder::new()?;
-        let digest = pull.digest(&request.reference, folder.scratch()).await;
-        return digest.map_err(import::advised);
-    }
+    let folder = WorkFolder::new()?;
+    let digest = pull.digest(&request.reference, folder.scratch()).await;
+    digest.map_err(import::advised)
+}
 
+/// Returns the id of the image.
+async fn pull_image(reach: &Reach, job: PullImageJob) -> Result<String, Failure> {
+    let request = job.request.unwrap_or_default();
     let pull = ImagePull {
         location: Location::Registry(request.reference),
-        pull,
+        pull: Pull {
+            login: job_login(request.login),
+            ..import::pull(&job.mirrors, request.refresh)
+        },
         guest: job.guest.as_ref(),
         owner: "",
     };

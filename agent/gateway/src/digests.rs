@@ -8,15 +8,12 @@ use std::{
 
 use domain::SnapshotId;
 use parking_lot::Mutex;
-use proto::v1::{PullImageRequest, archive_service_client::ArchiveServiceClient};
+use proto::v1::{ResolveTagRequest, archive_service_client::ArchiveServiceClient};
 use tokio::sync::OnceCell;
 use tonic::Status;
 
 use crate::caller::Caller;
 
-/// With this after its reference, `PullImage` imports nothing, and returns the registry's digest as the image's id.
-/// Agents of 0.7.0 refuse such a reference. The Python package uses it too.
-pub const DIGEST_QUERY: &str = "@?";
 const ANSWER_TIME: Duration = Duration::from_secs(10);
 /// How long a registry that has failed is not asked again. Each attempt may delay sandboxes by seconds.
 const FAILURE_TIME: Duration = Duration::from_secs(60);
@@ -76,14 +73,10 @@ pub(crate) async fn current(
 }
 
 async fn ask(caller: &Caller, image: &str) -> Result<String, Status> {
-    let request = PullImageRequest {
-        reference: format!("{image}{DIGEST_QUERY}"),
-        ..Default::default()
+    let request = ResolveTagRequest {
+        reference: image.to_owned(),
+        login: None,
     };
     let mut client = ArchiveServiceClient::new(caller.clone());
-    let mut answers = client.pull_image(request).await?.into_inner();
-    let image = answers.message().await?.and_then(|answer| answer.image);
-    image
-        .map(|image| image.id)
-        .ok_or_else(|| Status::internal("the answer has no digest"))
+    Ok(client.resolve_tag(request).await?.into_inner().digest)
 }

@@ -11,7 +11,7 @@ mod body;
 mod caller;
 mod connect;
 mod console;
-pub mod digests;
+mod digests;
 mod draining;
 mod e2b;
 pub mod fuzzing;

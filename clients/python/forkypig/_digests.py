@@ -11,9 +11,6 @@ from ._projects import Logins
 from ._results import Error
 from .v1 import archive_pb2, template_pb2
 
-_DIGEST_QUERY = "@?"
-"""After a reference, makes `PullImage` return only the digest. Agents of 0.7.0 refuse it."""
-
 _locks: defaultdict[tuple[str, str], asyncio.Lock] = defaultdict(asyncio.Lock)
 _answers: dict[tuple[str, str], str | None] = {}
 """By the run and the image. None if the registry has not told."""
@@ -35,14 +32,14 @@ async def _digest(api: Api, run: str, image: str, logins: Logins, refresh: bool)
 
 
 async def _ask(api: Api, image: str, logins: Logins) -> str | None:
-    request = archive_pb2.PullImageRequest(reference=image + _DIGEST_QUERY)
+    request = archive_pb2.ResolveTagRequest(reference=image)
     host, slash, _ = image.partition("/")
     has_host = slash and ("." in host or ":" in host or host == "localhost")
     if login := logins.get(host.removeprefix("index.") if has_host else "docker.io"):
         request.login.CopyFrom(template_pb2.RegistryLogin(user=login[0], password=login[1]))
 
     try:
-        return (await call(api.archives.PullImage, request))[-1].image.id
+        return (await call(api.archives.ResolveTag, request)).digest
     except Error as error:
         logging.getLogger("forkypig").warning(
             "cannot check whether %s has changed, so a task that is already built stays as it is: %s", image, error)

@@ -153,6 +153,7 @@ const NAMELESS: &[&str] = &[
     "ArchiveService/ImportSnapshot",
     "ArchiveService/PullSnapshot",
     "ArchiveService/PullImage",
+    "ArchiveService/ResolveTag",
     "ImageService/ReadGuestFiles",
     // These name files by their hashes: see `shared_layers` among the tests of guests.
     "ImageService/FindImageFiles",

@@ -271,6 +271,7 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("PushSnapshot", OPERATOR),
             ("PullSnapshot", OPERATOR),
             ("PullImage", OPERATOR),
+            ("ResolveTag", OPERATOR),
         ],
     ),
     (

@@ -1,4 +1,5 @@
 //! Answers `PullImage`: finds the owner's image, or imports it in a worker and passes on the worker's output.
+//! Also answers `ResolveTag`.
 
 use std::{io, path::Path, pin::pin, sync::Arc, time::Duration};
 
@@ -13,7 +14,7 @@ use futures::{StreamExt as _, stream};
 use proto::{
     peer::{WorkerResult, worker_job::Work},
     rpc::Answers,
-    v1::{self, PullImageRequest, PullImageResponse},
+    v1::{self, PullImageRequest, PullImageResponse, ResolveTagRequest},
 };
 use tokio::{
     sync::mpsc,
@@ -68,12 +69,12 @@ impl ImagePuller {
         Ok(ReceiverStream::new(progress).chain(result).boxed())
     }
 
-    /// Answers a [`gateway::digests::DIGEST_QUERY`]. A worker asks, so that the owner's egress limit applies.
+    /// Answers `ResolveTag`. A worker asks, so that the owner's egress limit applies.
     pub(super) async fn digest(
         &self,
         user: User,
-        request: PullImageRequest,
-    ) -> Result<Answers<PullImageResponse>, ApiError> {
+        request: ResolveTagRequest,
+    ) -> Result<String, ApiError> {
         let (lines, _keeps_worker) = mpsc::channel(1);
         let puller = self.clone();
         let work = self.builds.digest_query(request);
@@ -83,15 +84,10 @@ impl ImagePuller {
         let ended = timeout(DIGEST_TIMEOUT, task).await;
         let ended = ended.map_err(|_| failed("the registry has not answered in time"))?;
         let result = ended.map_err(failed)?.map_err(failed)?;
-        if result.image.is_empty() {
+        if result.digest.is_empty() {
             return Err(failed(result.error));
         }
-
-        let image = v1::Image {
-            id: result.image,
-            ..v1::Image::default()
-        };
-        Ok(stream::iter([Ok(last_answer(image))]).boxed())
+        Ok(result.digest)
     }
 
     /// The owner's newest image of a reference, unless only offline nodes have it.

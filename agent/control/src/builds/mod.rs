@@ -23,8 +23,8 @@ use domain::{
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use proto::{
-    peer::{BuildJob, PullImageJob, worker_job::Work},
-    v1::{self, PullImageRequest, StartBuildRequest, start_build_request::Base},
+    peer::{BuildJob, PullImageJob, ResolveTagJob, worker_job::Work},
+    v1::{self, PullImageRequest, ResolveTagRequest, StartBuildRequest, start_build_request::Base},
 };
 use tokio::time::{Instant, sleep};
 
@@ -144,12 +144,11 @@ impl Builds {
         })
     }
 
-    /// The work of asking for the digest of a container image. It needs none of the guest's files.
-    pub fn digest_query(&self, request: PullImageRequest) -> Work {
-        Work::PullImage(PullImageJob {
+    /// The work of asking for the digest of a container image.
+    pub fn digest_query(&self, request: ResolveTagRequest) -> Work {
+        Work::ResolveTag(ResolveTagJob {
             request: Some(request),
             mirrors: self.workers.mirrors.clone(),
-            guest: String::new(),
         })
     }
 

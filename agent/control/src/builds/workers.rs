@@ -65,7 +65,7 @@ impl Workers {
     ) -> io::Result<WorkerResult> {
         let mut interruption = std::pin::pin!(self.interruption(cancelled));
         // A query for a digest has only seconds, so it must not wait behind the owner's builds.
-        let is_query = matches!(&work, Work::PullImage(job) if job.guest.is_empty());
+        let is_query = matches!(work, Work::ResolveTag(_));
         let share = format!("{}{}", user.owner, if is_query { "/digests" } else { "" });
         let slot = match self.slots.try_take(&share) {
             Some(slot) => slot,
@@ -80,7 +80,7 @@ impl Workers {
 
         let folder = self.files.new_work_folder()?;
         let is_build = matches!(work, Work::Build(_));
-        let needs_guest = is_build || matches!(work, Work::PullImage(_)) && !is_query;
+        let needs_guest = is_build || matches!(work, Work::PullImage(_));
         let setup = WorkerSetup {
             folder: folder.path().to_owned(),
             user: self.first_user + slot.number,
