@@ -70,7 +70,7 @@ impl From<MachineArg> for v1::Machine {
 /// The accelerator of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum Accel {
-    /// KVM if it can run a vCPU, and otherwise software emulation.
+    /// KVM. By default, software emulation only if no node has KVM.
     #[default]
     Auto,
     /// KVM. Fails if the host lacks it.

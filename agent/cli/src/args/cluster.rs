@@ -381,7 +381,7 @@ Switch an unreachable host off first.")]
     Rm {
         /// Name or id of the node.
         node: String,
-        /// Also give up VMs, snapshots and images that exist only on this node.
+        /// Also give up VMs, snapshots, images and volumes that exist only on this node.
         #[arg(long)]
         force: bool,
         #[command(flatten)]

@@ -32,7 +32,8 @@ behind.";
 /// The options `--ttl` and `--lease`: how long a new object is kept.
 #[derive(Debug, Clone, Args)]
 pub struct KeepArgs {
-    /// Delete the object after this time, such as 30m or 2h, even while it runs [default: never].
+    /// Delete the object after this time, such as 30m or 2h: a VM even while it runs, and a snapshot once no fork needs
+    /// it [default: never].
     #[arg(long, value_name = "TIME", value_parser = longer_than_nothing)]
     pub ttl: Option<Duration>,
     /// Delete the object when this lease ends.

@@ -326,7 +326,7 @@ pub struct CreateArgs {
     /// Memory size, such as 256M or 2G [default: 256M; 1G for an image that boots from its disk].
     #[arg(long, value_name = "SIZE", value_parser = nonzero_size)]
     pub memory: Option<u64>,
-    /// Disk size, such as 2G [default: the size of the image's disk; 16G with a CD].
+    /// Total size of the disk, such as 2G [default: the size of the image's disk; 16G with a CD].
     #[arg(long, value_name = "SIZE", value_parser = nonzero_size)]
     pub disk: Option<u64>,
     #[command(flatten)]
