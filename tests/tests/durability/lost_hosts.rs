@@ -131,7 +131,7 @@ fn all_resume_on_a_new_cluster_from_a_faulty_s3_service_which_is_empty_in_the_en
     print_costs(&bucket)?;
     drop(old);
 
-    let new = Gateways::of(bucket.rebuild(3, &["--yes"])?, &[])?;
+    let new = Gateways::of(bucket.rebuild(3, &["--yes", "--keep-certificates"])?, &[])?;
     fp(&new.cluster, "store check")?;
     sleepers.resume(&new)?;
 

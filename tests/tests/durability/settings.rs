@@ -278,7 +278,7 @@ fn a_lost_owner_record_and_lost_files_are_written_again() -> anyhow::Result<()> 
 #[test]
 fn a_node_without_the_mount_is_refused_and_reported() -> anyhow::Result<()> {
     let bucket = TestBucket::folder()?;
-    let mut cluster = Cluster::start(3)?;
+    let mut cluster = Cluster::start(3)?.with_single_copies()?;
     let body = format!(
         r#"exec unshare --mount sh -c 'mount -t tmpfs none {} && exec "$0" "$@"' {} "$@""#,
         bucket.path().display(),
