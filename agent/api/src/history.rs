@@ -106,9 +106,10 @@ impl HistoryService for HistoryApi {
             .read_history(&by, &request.after, deadline)
             .await?;
         let after = Side::find(&state, &by, &request.after)?;
+        let lines = CommandLines::of(&self.cluster, &state);
         let mut other_steps = Vec::new();
         if request.before.is_empty() {
-            other_steps = after.skipped_steps();
+            other_steps = after.skipped_steps(&lines);
             let origin = after.origin().ok_or_else(|| {
                 invalid(
                     "before",
@@ -119,11 +120,7 @@ impl HistoryService for HistoryApi {
         }
         let before = Side::find(&state, &by, &request.before)?;
         if before.source != after.source {
-            other_steps.extend(before.partial_steps(&after));
-        }
-        let lines = CommandLines::of(&self.cluster, &state);
-        for step in &mut other_steps {
-            step.name = lines.shown(&step.name);
+            other_steps.extend(before.partial_steps(&after, &lines));
         }
         if !request.path.is_empty() && !request.path.starts_with('/') || request.path.contains('\0')
         {
@@ -310,7 +307,8 @@ impl HistoryService for HistoryApi {
             .map_err(ApiError::from)?
             .id
             .to_string();
-        changes::resolve(&state, &by, &changes, &request.vm)?;
+        let lines = CommandLines::of(&self.cluster, &state);
+        changes::resolve(&state, &by, &changes, &request.vm, &lines)?;
 
         let fpguest = self.settings.guest_program.clone();
         let (result, results) = mpsc::channel(1);
@@ -340,7 +338,8 @@ impl HistoryService for HistoryApi {
         let state = self
             .read_histories(&by, &changes, &target_vm, deadline)
             .await?;
-        let resolved = changes::resolve(&state, &by, &changes, &target_vm)?;
+        let lines = CommandLines::of(&self.cluster, &state);
+        let resolved = changes::resolve(&state, &by, &changes, &target_vm, &lines)?;
         let comparison = Comparison {
             request: resolved.request,
             parted: resolved.parted / 1000,

@@ -146,6 +146,7 @@ fn overlapping_steps_and_failed_checkpoints_fail_no_command() -> anyhow::Result<
     })?;
     assert_eq!(log(&cluster, "command")?.len(), 6 + 1);
     assert_eq!(ok(&cluster, "exec work~0 --in-fork -- wc -l </n")?, "6");
+    fp(&cluster, "apply --step work:/ work:/ --dry-run")?.refused(&["sleep 1; echo x"])?;
 
     // A VM that has no checkpoint to give up gets a gap.
     ok(&cluster, "fork @dev --name fresh --checkpoints")?;

@@ -8,7 +8,10 @@ use proto::v1::{
 };
 
 use super::side::{Side, base_reference};
-use crate::errors::{ApiError, invalid};
+use crate::{
+    errors::{ApiError, invalid},
+    steps::CommandLines,
+};
 
 /// Number of changes in a message. With the longest paths, it stays below gRPC's usual limit.
 const BATCH: usize = 128;
@@ -29,6 +32,7 @@ pub fn resolve(
     by: &Actor,
     changes: &ChangeSource,
     target_vm: &str,
+    lines: &CommandLines,
 ) -> Result<Resolved, ApiError> {
     // A caller's own line lacks the snapshots of other owners. An older one in their place would be a wrong base.
     let cluster = Actor::cluster();
@@ -71,7 +75,7 @@ pub fn resolve(
                 invalid("since", "the source comes from no snapshot: name a base")
             })?;
             warnings.extend(earlier_work(&past, origin).filter(|_| !changes.step));
-            (reference(origin)?, source.skipped_steps())
+            (reference(origin)?, source.skipped_steps(lines))
         }
         (since, _) => (since.to_owned(), Vec::new()),
     };
@@ -81,7 +85,7 @@ pub fn resolve(
         return Err(invalid("since", problem));
     }
 
-    other_steps.extend(base.partial_steps(&source));
+    other_steps.extend(base.partial_steps(&source, lines));
     let describe = |step: &proto::v1::Difference| {
         format!(
             "the changes of `{}` are {}: {}",

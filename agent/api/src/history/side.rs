@@ -7,7 +7,7 @@ use domain::{
 };
 use proto::v1;
 
-use crate::{convert, errors::ApiError};
+use crate::{convert, errors::ApiError, steps::CommandLines};
 
 /// Linux writes a dirty page back within this time. Until then, further writes through a mapping leave a file's times alone.
 const WRITEBACK_TIME: Millis = 60_000;
@@ -79,7 +79,7 @@ impl<'a> Side<'a> {
     }
 
     /// Names the steps without a checkpoint between a snapshot and the one before it.
-    pub fn skipped_steps(&self) -> Vec<v1::Difference> {
+    pub fn skipped_steps(&self, lines: &CommandLines) -> Vec<v1::Difference> {
         if self.vm.is_some() {
             return Vec::new();
         }
@@ -89,19 +89,23 @@ impl<'a> Side<'a> {
             .take_while(|step| step.snapshot.is_empty());
         gaps.map(|step| {
             let reason = format!("{} has no checkpoint: {}", step.reference, step.gap);
-            step_note("included", &step.command, &reason)
+            step_note("included", lines.shown(&step.command), &reason)
         })
         .collect()
     }
 
     /// Names the steps that were running on one of two sides, so that a comparison has only a part of their changes.
-    pub fn partial_steps(&self, other: &Self) -> Vec<v1::Difference> {
+    pub fn partial_steps(&self, other: &Self, lines: &CommandLines) -> Vec<v1::Difference> {
         let mut running = Vec::from_iter(self.overlapping().chain(other.overlapping()));
         running.sort_by_key(|step| (step.began_at, step.id));
         running.dedup_by_key(|step| step.id);
-        let notes = running
-            .iter()
-            .map(|step| step_note("partial", &step.command, "it overlapped with another step"));
+        let notes = running.iter().map(|step| {
+            step_note(
+                "partial",
+                lines.shown(&step.command),
+                "it overlapped with another step",
+            )
+        });
         notes.collect()
     }
 
@@ -200,11 +204,11 @@ impl<'a> Side<'a> {
     }
 }
 
-fn step_note(change: &str, command: &str, detail: &str) -> v1::Difference {
+fn step_note(change: &str, command: String, detail: &str) -> v1::Difference {
     v1::Difference {
         kind: "step".to_owned(),
         change: change.to_owned(),
-        name: command.to_owned(),
+        name: command,
         detail: detail.to_owned(),
         patch: String::new(),
     }
