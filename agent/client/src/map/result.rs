@@ -26,6 +26,9 @@ pub struct ItemView {
     pub stderr: Printed,
     /// True if the program printed more than was kept.
     pub truncated: bool,
+    /// True if that may concern standard output.
+    #[serde(skip)]
+    lacks_output: bool,
     /// Name of the fork.
     pub vm: String,
     /// Name of the fork's node.
@@ -40,6 +43,8 @@ impl From<MapResult> for ItemView {
     fn from(result: MapResult) -> Self {
         let code = result.exit_code;
         Self {
+            // Both outputs have the same limit, and standard output gets its room first.
+            lacks_output: result.truncated && result.stdout.len() >= result.stderr.len(),
             index: result.index as usize,
             exit_code: code.map(|code| u8::try_from(code).unwrap_or(u8::MAX)),
             error: result.error,
@@ -88,11 +93,11 @@ pub fn given_up(item: &Item, why: String) -> MapResult {
     }
 }
 
-/// Returns the input of `--reduce`: the results, sorted by item, in the format of `-o json`. Refuses a truncated one,
-/// from which the command would compute a wrong answer.
+/// Returns the input of `--reduce`: the results, sorted by item, in the format of `-o json`. Refuses truncated standard
+/// output, from which the command would compute a wrong answer.
 pub fn as_lines(mut results: Vec<ItemView>) -> Result<Vec<u8>, Failure> {
     results.sort_by_key(|one| one.index);
-    if let Some(cut) = results.iter().find(|one| one.truncated) {
+    if let Some(cut) = results.iter().find(|one| one.lacks_output) {
         return Err(Failure::refused(
             format!(
                 "--reduce was not run, because item {} printed more than is kept",
@@ -219,15 +224,17 @@ mod tests {
 
     #[test]
     fn truncated_results_are_not_reduced() {
-        let view = |index, is_cut| {
+        let view = |index, output: &str, errors: &str| {
             let outcome = ProgramOutcome {
-                is_cut,
+                output: output.into(),
+                errors: errors.into(),
+                is_cut: true,
                 ..ProgramOutcome::default()
             };
             ItemView::from(result_of(&item(index), outcome, &fork()))
         };
-        assert!(as_lines(vec![view(0, false)]).is_ok());
-        let refusal = as_lines(vec![view(0, false), view(1, true)]).unwrap_err();
+        assert!(as_lines(vec![view(0, "42", "a long log")]).is_ok());
+        let refusal = as_lines(vec![view(1, "a long result", "log")]).unwrap_err();
         assert!(refusal.message().contains("item 1 printed more"));
     }
 
