@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::{Secret, State};
+use crate::State;
 
 /// The conflict of a restore that has no newer log to take these settings from.
 pub(crate) const OUTDATED_SETTINGS: &str = "secrets, quotas and isolation limits are those of the backup, and may be outdated: \
@@ -23,12 +23,13 @@ impl State {
     pub(crate) fn keep_newer_secrets(&mut self, newer: &State) {
         self.merge_vault_keys(newer);
         if self.has_vault_of(newer) {
+            // A log that began with a restore can have older values. A secret that it lacks may have been withdrawn.
             let of_backup = std::mem::replace(&mut self.secrets, newer.secrets.clone());
-            for (owner, secrets) in of_backup {
-                for (name, secret) in secrets.iter() {
-                    if newer.may_have_missed(&owner, name, secret) {
-                        let all = self.secrets.entry(owner.clone()).or_default();
-                        Arc::make_mut(all).insert(name.clone(), Arc::clone(secret));
+            for (owner, secrets) in &mut self.secrets {
+                for (name, logged) in Arc::make_mut(secrets) {
+                    let own = of_backup.get(owner).and_then(|all| all.get(name));
+                    if let Some(own) = own.filter(|own| own.updated_at > logged.updated_at) {
+                        *logged = Arc::clone(own);
                     }
                 }
             }
@@ -44,16 +45,6 @@ impl State {
                     .clone_from(sealed);
             }
         }
-    }
-
-    /// True if this state was itself restored from before `secret` was stored, and has no later value.
-    fn may_have_missed(&self, owner: &str, name: &str, secret: &Secret) -> bool {
-        let stored_at = secret.updated_at;
-        let forgotten = self.forgotten.as_ref();
-        forgotten.is_some_and(|period| (period.from..=period.to).contains(&stored_at))
-            && self
-                .secret(owner, name)
-                .is_none_or(|own| own.updated_at < stored_at)
     }
 
     fn has_vault_of(&self, other: &State) -> bool {
@@ -89,11 +80,19 @@ impl State {
             return conflicts;
         };
 
+        let forgotten = newer.forgotten.as_ref();
+        if forgotten.is_some_and(|period| self.newest() <= period.to) {
+            conflicts.push(
+                "secrets, quotas and isolation limits are those of this node's log, which began with a restore, and may be \
+                 outdated: delete, replace or tighten them again if you have done so since"
+                    .to_owned(),
+            );
+        }
         for (owner, secrets) in &self.secrets {
             for name in secrets.keys() {
                 let conflict = match restored.secret(owner, name) {
                     None => {
-                        "was deleted after the backup, and stays deleted: create it again if it is needed"
+                        "is missing in this node's log, and stays deleted: create it again if it is needed"
                     }
                     kept if kept == newer.secret(owner, name) => continue,
                     Some(_) => {

@@ -113,7 +113,7 @@ fn a_restore_revives_no_secret_and_loosens_no_limit() {
 }
 
 #[test]
-fn a_second_restore_keeps_the_secrets_that_the_first_backup_lacked() {
+fn a_second_restore_takes_newer_values_and_revives_no_secret() {
     let mut world = with_secrets();
     let first = world.state.clone();
     put(&mut world, "B", 2);
@@ -121,8 +121,23 @@ fn a_second_restore_keeps_the_secrets_that_the_first_backup_lacked() {
     let (log, _) = restore(&first, &world, None);
 
     let (restored, conflicts) = restore(&world.state, &world, Some(&log));
+    let secret = |state: &State, name| state.secret(&world.by.owner, name).cloned();
+    assert_eq!(secret(&restored, "B"), secret(&world.state, "B"));
+    assert_eq!(secret(&restored, "C"), None);
+    for text in ["began with a restore", "secret B ", "secret C "] {
+        assert!(conflicts.contains(text), "{conflicts}");
+    }
+}
+
+#[test]
+fn a_repeated_restore_revives_no_secret() {
+    let mut world = with_secrets();
+    let backup = world.state.clone();
+    world.ok(DeleteSecret { name: "B".into() });
+
+    let (log, _) = restore(&backup, &world, Some(&world.state));
+    let (restored, _) = restore(&backup, &world, Some(&log));
     assert_eq!(restored.secrets, world.state.secrets);
-    assert_eq!(conflicts.matches("may be outdated").count(), 2);
 }
 
 #[test]
