@@ -471,6 +471,22 @@ def test_a_new_machine_keeps_the_users_settings(tree):
         assert settings() == before and not data("snapshot", "show", saved).get("expiresAt")
 
 
+def test_rules_of_the_user_do_not_keep_a_machine_open_or_from_starting(tree):
+    tree.dev("true")
+    tree.fp("vm", "egress", ".", "--deny", "bad.example.test")
+    tree.sh("""sed -i 's/"--disk"/"--egress", "none", &/' forkypig.toml""")
+    tree.fp("dev", "--fresh")
+    policy = tree.fp("vm", "egress", ".")
+    assert "bad.example.test" in policy and "public" not in policy
+
+    tree.sh("echo value | $FPAGENT secret create TOKEN")
+    tree.fp("vm", "egress", ".", "--inject", "api.example.test=Authorization: {{TOKEN}}")
+    tree.fp("secret", "rm", "TOKEN")
+    assert "dev --rm" in tree.sh("! $FPAGENT dev --fresh 2>&1")
+    tree.fp("dev", "--rm")
+    tree.dev("true")
+
+
 def test_the_entry_point_gets_its_stop_signal(tree):
     (tree / "server.sh").write_text("trap 'echo saved >>/database; exit' INT; touch /up; while :; do sleep 1; done")
     (tree / "server.py").write_text("""import signal, time

@@ -21,7 +21,7 @@ use crate::commands::worktree_vm::{LIFETIME, ttl};
 
 /// A file in the worktree's state, with the VM that is being replaced.
 const REPLACED: &str = "replaced";
-/// A file in the worktree's state, with the egress policy that its VM has got from the build. Any other one is the user's.
+/// A file in the worktree's state, with the egress policy that its VM has got from the build. The rest is the user's.
 const BUILT_EGRESS: &str = "built-egress";
 const SLEEP_AFTER: Duration = Duration::from_secs(15 * 60);
 /// How far the cluster's clock may be ahead.
@@ -48,6 +48,11 @@ pub(super) fn keep_for(time: Duration) -> Option<Keep> {
     (time != Duration::MAX).then(|| ttl(time))
 }
 
+/// Lets the next machine start with the usual settings.
+pub(super) fn forget(dev: &Dev<'_>) -> io::Result<()> {
+    remove(dev, REPLACED)
+}
+
 /// Forks the snapshot `warm`. Returns the replaced VM, for [`protect`].
 pub(super) async fn create(
     dev: &Dev<'_>,
@@ -68,7 +73,7 @@ pub(super) async fn create(
     let old: Option<Vm> = read(dev, REPLACED)?;
     if let Some(old) = &old {
         let built: Option<EgressPolicy> = read(dev, BUILT_EGRESS)?;
-        request.egress = egress(old).filter(|policy| Some(policy) != built.as_ref());
+        request.egress = egress(old).and_then(|policy| users_part(policy, built.as_ref()));
         request.keep = keep_for(longer_lifetime(old).unwrap_or(LIFETIME));
         request.sleep_after_ms = old.sleep_after_ms;
         request.checkpoints = Some(old.checkpoints.unwrap_or_default());
@@ -78,18 +83,24 @@ pub(super) async fn create(
         .labels
         .insert(WORKTREE_LABEL.to_owned(), name.clone());
 
-    let is_egress_built = request.egress.is_none();
-    if !is_egress_built {
+    let of_user = request.egress.clone().unwrap_or_default();
+    let follows_build = of_user.scope() == EgressScope::Unspecified;
+    if !follows_build {
         remove(dev, BUILT_EGRESS)?;
+        eprintln!("==> the new machine keeps your egress policy, in place of that of the build");
     }
-    snapshots::fork(dev.context, warm, request).await?;
+    let forked = snapshots::fork(dev.context, warm, request).await;
+    forked.map_err(|failure| match old {
+        Some(_) => failure.and("`fpagent dev --rm` forgets the settings of the old machine"),
+        None => failure,
+    })?;
     let new = ask!(reach, vms.get_vm, GetVmRequest { vm: name.clone() })?;
-    if is_egress_built && let Some(policy) = egress(&new) {
-        write(dev, BUILT_EGRESS, &policy)?;
+    if follows_build && let Some(policy) = egress(&new) {
+        write(dev, BUILT_EGRESS, &without_rules(policy, &of_user))?;
     }
 
     let Some(old) = old else { return Ok(None) };
-    remove(dev, REPLACED)?;
+    forget(dev)?;
     let lost = lost_settings(&old, &new);
     if !lost.is_empty() {
         eprintln!(
@@ -98,6 +109,32 @@ pub(super) async fn create(
         );
     }
     Ok(Some(old))
+}
+
+/// What the user has made of the `built` policy, as a change for the next build's. Rules that were only added have no
+/// scope, so that the build still decides what is open.
+fn users_part(policy: EgressPolicy, built: Option<&EgressPolicy>) -> Option<EgressPolicy> {
+    let Some(built) =
+        built.filter(|built| (built.scope, &built.allow) == (policy.scope, &policy.allow))
+    else {
+        return Some(policy);
+    };
+    let added = EgressPolicy {
+        scope: EgressScope::Unspecified.into(),
+        allow: Vec::new(),
+        ..without_rules(policy, built)
+    };
+    (added != EgressPolicy::default()).then_some(added)
+}
+
+/// Removes the rules that `other` has too, except allow rules.
+fn without_rules(mut policy: EgressPolicy, other: &EgressPolicy) -> EgressPolicy {
+    policy.deny.retain(|rule| !other.deny.contains(rule));
+    policy.headers.retain(|rule| !other.headers.contains(rule));
+    policy
+        .separate_hosts
+        .retain(|host| !other.separate_hosts.contains(host));
+    policy
 }
 
 /// `None` for a VM without a network.

@@ -172,6 +172,7 @@ impl<'a> Machine<'a> {
     pub async fn remove(&mut self) -> Result<(), Failure> {
         let _turn = self.take_turn().await?;
         self.check_unused()?;
+        kept::forget(self.dev)?;
         let vm = self.link.vm.clone();
         let unreadable =
             format!("`fpagent vm rm --force {vm}` deletes it with all that has not come back");
