@@ -114,11 +114,17 @@ pub(super) async fn create(
 /// What the user has made of the `built` policy, as a change for the next build's. Rules that were only added have no
 /// scope, so that the build still decides what is open.
 fn users_part(policy: EgressPolicy, built: Option<&EgressPolicy>) -> Option<EgressPolicy> {
-    let Some(built) =
-        built.filter(|built| (built.scope, &built.allow) == (policy.scope, &policy.allow))
-    else {
+    let is_extended = |built: &&EgressPolicy| {
+        let removed = without_rules(EgressPolicy::clone(built), &policy);
+        (built.scope, &built.allow) == (policy.scope, &policy.allow)
+            && removed.deny.is_empty()
+            && removed.headers.is_empty()
+            && removed.separate_hosts.is_empty()
+    };
+    let Some(built) = built.filter(is_extended) else {
         return Some(policy);
     };
+
     let added = EgressPolicy {
         scope: EgressScope::Unspecified.into(),
         allow: Vec::new(),
@@ -214,5 +220,31 @@ fn remove(dev: &Dev<'_>, name: &str) -> io::Result<()> {
     match fs::remove_file(dev.worktree.state.join(name)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::v1::HeaderRule;
+
+    use super::*;
+
+    #[test]
+    fn only_added_rules_leave_the_scope_to_the_build() {
+        let open = EgressPolicy {
+            scope: EgressScope::Public.into(),
+            ..EgressPolicy::default()
+        };
+        let with_header = EgressPolicy {
+            headers: vec![HeaderRule::default()],
+            ..open.clone()
+        };
+        assert_eq!(users_part(open.clone(), Some(&open)), None);
+
+        let added = users_part(with_header.clone(), Some(&open)).unwrap();
+        assert_eq!(added.scope(), EgressScope::Unspecified);
+        assert_eq!(added.headers, with_header.headers);
+
+        assert_eq!(users_part(open.clone(), Some(&with_header)), Some(open));
     }
 }
