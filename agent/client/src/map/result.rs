@@ -39,16 +39,21 @@ pub struct ItemView {
     pub took_ms: f64,
 }
 
+/// True if standard output may be truncated. Both outputs have the same limit, and this one gets its room first.
+fn lacks_output(result: &MapResult) -> bool {
+    result.truncated && result.stdout.len() >= result.stderr.len()
+}
+
 impl From<MapResult> for ItemView {
     fn from(result: MapResult) -> Self {
+        let lacks_output = lacks_output(&result);
         let code = result.exit_code;
         Self {
-            // Both outputs have the same limit, and standard output gets its room first.
-            lacks_output: result.truncated && result.stdout.len() >= result.stderr.len(),
+            lacks_output,
             index: result.index as usize,
             exit_code: code.map(|code| u8::try_from(code).unwrap_or(u8::MAX)),
             error: result.error,
-            stdout: Printed::new("stdout", result.stdout, result.truncated),
+            stdout: Printed::new("stdout", result.stdout, lacks_output),
             stderr: Printed::new("stderr", result.stderr, result.truncated),
             truncated: result.truncated,
             vm: result.vm,
@@ -166,12 +171,13 @@ struct Reduced {
 
 impl From<MapResult> for ReduceView {
     fn from(result: MapResult) -> Self {
+        let lacks_output = lacks_output(&result);
         let code = result.exit_code.unwrap_or(u32::from(u8::MAX));
         Self {
             reduce: Reduced {
                 exit_code: u8::try_from(code).unwrap_or(u8::MAX),
                 error: result.error,
-                stdout: Printed::new("stdout", result.stdout, result.truncated),
+                stdout: Printed::new("stdout", result.stdout, lacks_output),
                 stderr: Printed::new("stderr", result.stderr, result.truncated),
                 truncated: result.truncated,
             },
