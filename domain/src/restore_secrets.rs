@@ -81,12 +81,20 @@ impl State {
         };
 
         let forgotten = newer.forgotten.as_ref();
-        if forgotten.is_some_and(|period| self.newest() <= period.to) {
+        if let Some(period) = forgotten.filter(|period| self.newest() <= period.to) {
             conflicts.push(
                 "secrets, quotas and isolation limits are those of this node's log, which began with a restore, and may be \
                  outdated: delete, replace or tighten them again if you have done so since"
                     .to_owned(),
             );
+            for (owner, secrets) in &restored.secrets {
+                let doubtful = secrets.iter().filter(|(name, secret)| {
+                    secret.updated_at <= period.to && self.secret(owner, name).is_none()
+                });
+                conflicts.extend(doubtful.map(|(name, _)| {
+                    format!("secret {name} of {owner} is kept, although the backup lacks it: delete it if it was withdrawn")
+                }));
+            }
         }
         for (owner, secrets) in &self.secrets {
             for name in secrets.keys() {

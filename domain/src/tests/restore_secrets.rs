@@ -118,13 +118,19 @@ fn a_second_restore_takes_newer_values_and_revives_no_secret() {
     let first = world.state.clone();
     put(&mut world, "B", 2);
     put(&mut world, "C", 2);
+    world.ok(DeleteSecret { name: "A".into() });
     let (log, _) = restore(&first, &world, None);
 
     let (restored, conflicts) = restore(&world.state, &world, Some(&log));
     let secret = |state: &State, name| state.secret(&world.by.owner, name).cloned();
     assert_eq!(secret(&restored, "B"), secret(&world.state, "B"));
     assert_eq!(secret(&restored, "C"), None);
-    for text in ["began with a restore", "secret B ", "secret C "] {
+    for text in [
+        "began with a restore",
+        "secret A ",
+        "secret B ",
+        "secret C ",
+    ] {
         assert!(conflicts.contains(text), "{conflicts}");
     }
 }
