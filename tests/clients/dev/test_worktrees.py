@@ -452,18 +452,20 @@ def test_a_boot_does_not_hide_an_undo(tree):
 def test_a_new_machine_keeps_the_users_settings(tree):
     def settings():
         [vm] = data("vm", "ls")["items"]
-        return [vm.get(key) for key in ["network", "ha", "expiresAt", "sleepAfterMs", "checkpoints"]]
+        is_protected = vm["ha"] in ["arming", "restore"]
+        return [is_protected, *(vm.get(key) for key in ["network", "expiresAt", "sleepAfterMs", "checkpoints"])]
 
     # A policy that has come from the build follows the build.
     tree.dev("true")
     tree.sh("""sed -i 's/"--disk"/"--allow", "example.org:443", &/' forkypig.toml""")
     tree.fp("dev", "--fresh")
-    assert "example.org" in tree.fp("vm", "egress", ".") and "for a day" in tree.errors
+    assert "for a day" in tree.errors and "example.org" in tree.fp("vm", "egress", ".")
 
     for command in ["vm egress . --egress none", "vm protect . --ha restore", "keep vm . --forever",
                     "vm sleep . --never", "checkpoints on . --keep 7", "vm expose . 8000"]:
         tree.fp(*command.split())
     before = settings()
+    assert before[0]
     for lost in [["exposed ports"], []]:
         tree.fp("dev", "--fresh")
         assert re.findall("old one's (.*)", tree.errors) == lost

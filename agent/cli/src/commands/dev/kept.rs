@@ -162,6 +162,9 @@ fn egress(vm: &Vm) -> Option<EgressPolicy> {
 
 /// Gives the new VM the protection of the `old` one.
 pub(super) async fn protect(reach: &Reach, mut old: Vm) -> Result<(), Failure> {
+    if old.on_host_loss() == OnHostLoss::Arming {
+        old.set_on_host_loss(OnHostLoss::Restore);
+    }
     let is_restored = old.on_host_loss() == OnHostLoss::Restore;
     match &mut old.snapshots {
         None if !is_restored => return Ok(()),
