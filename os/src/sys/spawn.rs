@@ -372,17 +372,18 @@ mod tests {
             numbers.sort_unstable();
             numbers
         };
-        // The program opens its libraries first.
+        // The program briefly opens its libraries and its locale. A leaked descriptor would be in every reading.
         let expected = [0, 1, 2, FIRST_FD];
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
-        while numbers() != expected && std::time::Instant::now() < deadline {
+        let mut seen = numbers();
+        while seen != expected && std::time::Instant::now() < deadline {
             std::thread::yield_now();
+            seen = numbers();
         }
-        let numbers = numbers();
         child.kill().unwrap();
         child.wait().unwrap();
         drop(ours);
-        assert_eq!(numbers, expected);
+        assert_eq!(seen, expected);
     }
 
     #[test]
