@@ -8,6 +8,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
+use anyhow::Context as _;
 use serde_json::{Value, json};
 
 use crate::{
@@ -159,7 +160,8 @@ impl Registry {
         .arg(folder.join("registry.yml"))
         .stdout(Stdio::null())
         .stderr(Stdio::null())
-        .spawn()?;
+        .spawn()
+        .context("cannot start docker-registry, which deploy/deps.sh --test installs")?;
         let registry = Self { address, process };
         wait_for("the registry to listen", TIMEOUT, || {
             Ok(TcpStream::connect(&registry.address).ok())
