@@ -83,7 +83,7 @@ pub fn base_files(cluster: &Cluster, node: usize) -> anyhow::Result<Vec<PathBuf>
 }
 
 /// Runs Python with E2B's client, and returns its output.
-fn e2b(gateways: &Gateways, code: &str) -> anyhow::Result<String> {
+pub fn e2b(gateways: &Gateways, code: &str) -> anyhow::Result<String> {
     let code = format!("import support; support.use_new_key(); from e2b import *; {code}");
     let mut python = gateways.python(&["-c", &code]);
     let answer = Answer::from(python.env("FP_GATEWAYS", &gateways.addresses[0]).output()?);

@@ -83,18 +83,26 @@ impl dyn Agent {
         drop(timeout(TIMEOUT_EFFECT, effect).await);
     }
 
-    /// The latest state, after the operations on a VM have ended, if they do so soon.
+    /// The latest state, after the operations on a VM have ended. Gives up on those that take long, except on a suspension
+    /// or a resume: the VM would refuse the request, and the client decides how long it waits.
     pub(crate) async fn settled(&self, vm: VmId) -> Result<Arc<State>, Status> {
         self.latest().await?;
         let mut published = self.published();
         let begun = Instant::now();
-        while begun.elapsed() < RETRY_TIMEOUT && !self.is_stranded(vm) {
+        while (begun.elapsed() < RETRY_TIMEOUT || self.is_switching(vm)) && !self.is_stranded(vm) {
             let ended = published.wait_for(|now| !now.view.has_operation(vm));
             if timeout(RETRY_PAUSE, ended).await.is_ok() {
                 break;
             }
         }
         Ok(self.state())
+    }
+
+    /// True while a node that is online suspends, resumes or resets a VM.
+    fn is_switching(&self, id: VmId) -> bool {
+        let state = self.state();
+        let node = state.vms.get(&id).map(|vm| vm.node);
+        state.is_switching(id) && node.is_some_and(|node| !self.is_offline(node))
     }
 
     /// True if a VM's resume cannot end before its node returns.

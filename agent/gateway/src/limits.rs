@@ -25,7 +25,7 @@ pub const STREAMS: u32 = 1_000;
 pub const PORT_REQUESTS: usize = 128;
 /// Requests with unknown credentials from one address in a second.
 pub const UNKNOWN_RATE: NonZeroU32 = NonZeroU32::new(50).unwrap();
-/// How long a request waits for a leader, for a node, or for a VM's operation.
+/// How long a request waits for a leader, for a node, or for the capture of a VM.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between two attempts of such a request.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(250);

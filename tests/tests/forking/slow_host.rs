@@ -5,9 +5,11 @@ use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT},
     fpagent::with_failpoints,
+    gateway::Gateways,
     guests::{boot, shell},
     requests::Request,
     starters::fp,
+    task_images::{e2b, sandbox},
     wait_for,
 };
 
@@ -120,6 +122,25 @@ fn a_vm_is_deleted_during_its_capture() -> anyhow::Result<()> {
     wait_for("all processes to end", TIMEOUT, || {
         Ok(cluster.processes()?.is_empty().then_some(()))
     })
+}
+
+#[test]
+fn a_client_of_e2b_waits_for_a_slow_suspension() -> anyhow::Result<()> {
+    let gateways = Gateways::of(cluster_with_writers(&["parent"], &[])?, &[])?;
+    let cluster = &gateways.cluster;
+    fp(cluster, "vm rm --force parent")?;
+    let vm = sandbox(&gateways, "first-of-parent")?;
+
+    // Longer than the gateway waits for other operations.
+    let command = format!("vm suspend {vm} --timeout 5m");
+    let (suspension, _) = begin_slowly(cluster, FLUSH, 50_000, &command)?;
+    cluster.node(1).disarm()?;
+    let connect = "Sandbox.connect(Sandbox.list().next_items()[0].sandbox_id, request_timeout=300)";
+    e2b(&gateways, connect)?;
+
+    suspension.answer()?.success()?;
+    assert_eq!(cluster.vm(1, &vm)?["state"], "running");
+    is_intact(cluster, &vm)
 }
 
 #[test]
