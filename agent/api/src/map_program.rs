@@ -2,13 +2,15 @@
 //!
 //! The stored job has a single word, which contains `argv`, `env` and `reduce` as an encrypted [`StartMapRequest`].
 
-use base64::{Engine as _, prelude::BASE64_STANDARD_NO_PAD};
 use common::cluster::vault::OpenVault;
-use domain::{ENCRYPTED_LINE, MapJob};
+use domain::MapJob;
 use prost::Message as _;
 use proto::v1::StartMapRequest;
 
-use crate::errors::ApiError;
+use crate::{
+    errors::ApiError,
+    vault::{decode_line, encode_line},
+};
 
 /// Why a node cannot encrypt or decrypt a program.
 pub const LOCKED: &str = "a map's command needs the key of the cluster's secrets, which were encrypted for an earlier \
@@ -19,10 +21,9 @@ pub fn encrypt(vault: Option<&OpenVault>, job: &mut MapJob) -> Result<(), ApiErr
     job.check_program()?;
     let program = plain(job).encode_to_vec();
     let encrypted = vault.and_then(|vault| vault.encrypt_map_program(&program).ok());
-    let encrypted = encrypted.ok_or_else(|| ApiError::Internal(LOCKED.to_owned()))?;
+    let encrypted = encrypted.ok_or_else(|| ApiError::ClientFailed(LOCKED.to_owned()))?;
 
-    let word = ENCRYPTED_LINE.to_owned() + &BASE64_STANDARD_NO_PAD.encode(encrypted);
-    job.argv = vec![word.into_bytes()];
+    job.argv = vec![encode_line(&encrypted).into_bytes()];
     job.env.clear();
     job.reduce.iter_mut().for_each(String::clear);
     Ok(())
@@ -30,10 +31,9 @@ pub fn encrypt(vault: Option<&OpenVault>, job: &mut MapJob) -> Result<(), ApiErr
 
 /// Returns the `argv`, `env` and `reduce` of a stored job. `None` if the cluster has lost their vault.
 pub fn decrypt(vault: Option<&OpenVault>, job: &MapJob) -> Option<StartMapRequest> {
-    let Some(encoded) = job.argv.first()?.strip_prefix(ENCRYPTED_LINE.as_bytes()) else {
+    let Some(encrypted) = decode_line(job.argv.first()?) else {
         return Some(plain(job));
     };
-    let encrypted = BASE64_STANDARD_NO_PAD.decode(encoded).ok()?;
     StartMapRequest::decode(vault?.map_program(&encrypted)?.as_slice()).ok()
 }
 

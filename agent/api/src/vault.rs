@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use base64::{Engine as _, prelude::BASE64_STANDARD_NO_PAD};
 use common::cluster::vault::{self, OpenVault};
 use control::node::Node;
-use domain::{Actor, egress::PolicyChange, features::RELEASE_0_8};
+use domain::{Actor, ENCRYPTED_LINE, egress::PolicyChange, features::RELEASE_0_8};
 use proto::v1::EgressPolicy;
 use tokio::time::Instant;
 
@@ -66,6 +67,17 @@ pub(super) async fn open(
     vault.ok_or_else(|| {
         ApiError::Internal("this node cannot decrypt the cluster's secrets".to_owned())
     })
+}
+
+/// Returns the form in which encrypted bytes are stored in a field that can also have plain text.
+pub(super) fn encode_line(encrypted: &[u8]) -> String {
+    ENCRYPTED_LINE.to_owned() + &BASE64_STANDARD_NO_PAD.encode(encrypted)
+}
+
+/// Reverses [`encode_line`]. `None` for plain text. A damaged line gives no bytes, which no vault decrypts.
+pub(super) fn decode_line(stored: &[u8]) -> Option<Vec<u8>> {
+    let encoded = stored.strip_prefix(ENCRYPTED_LINE.as_bytes())?;
+    Some(BASE64_STANDARD_NO_PAD.decode(encoded).unwrap_or_default())
 }
 
 /// Reads the policy of a request, and makes sure that the authority for its header rules exists.

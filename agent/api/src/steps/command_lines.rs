@@ -1,8 +1,7 @@
 //! Encrypts the command lines of steps. Users put passwords into them, and the state is in every backup.
 
-use base64::{Engine as _, prelude::BASE64_STANDARD_NO_PAD};
 use common::cluster::vault::OpenVault;
-use domain::{ENCRYPTED_LINE, State, features::RELEASE_0_8, short_line};
+use domain::{State, features::RELEASE_0_8, short_line};
 use proto::v1;
 use tokio::time::Instant;
 
@@ -57,17 +56,17 @@ impl CommandLines {
         let encrypted = vault
             .encrypt_command(&line)
             .map_err(|_| ApiError::Internal("cannot encrypt a command".to_owned()))?;
-        Ok(ENCRYPTED_LINE.to_owned() + &BASE64_STANDARD_NO_PAD.encode(encrypted))
+        Ok(vault::encode_line(&encrypted))
     }
 
     /// The text of a stored line.
     pub fn shown(&self, stored: &str) -> String {
-        let Some(encoded) = stored.strip_prefix(ENCRYPTED_LINE) else {
+        let Some(encrypted) = vault::decode_line(stored.as_bytes()) else {
             return stored.to_owned();
         };
-        let encrypted = BASE64_STANDARD_NO_PAD.decode(encoded).ok();
-        encrypted
-            .and_then(|encrypted| self.vault.as_ref()?.command(&encrypted))
+        self.vault
+            .as_ref()
+            .and_then(|vault| vault.command(&encrypted))
             .unwrap_or_else(|| UNKNOWN.to_owned())
     }
 
