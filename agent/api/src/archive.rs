@@ -113,7 +113,7 @@ impl ArchiveService for ArchiveApi {
         request: Request<PushSnapshotRequest>,
     ) -> Result<RegistryTransfer, Status> {
         let (by, deadline) = asked(&request)?;
-        let user = user_for(&by.owner, role(&request).and_then(requester).as_ref());
+        let user = worker_user(&request)?;
         let request = request.into_inner();
         audit::about(|| format!("snapshot {} to {}", request.snapshot, request.reference));
         names::snapshot(&*self.cluster.read(deadline).await?, &by, &request.snapshot)
@@ -125,10 +125,7 @@ impl ArchiveService for ArchiveApi {
         &self,
         request: Request<PullSnapshotRequest>,
     ) -> Result<RegistryTransfer, Status> {
-        let user = user_for(
-            &asked(&request)?.0.owner,
-            role(&request).and_then(requester).as_ref(),
-        );
+        let user = worker_user(&request)?;
         let request = request.into_inner();
         audit::about(|| format!("snapshot from {}", request.reference));
         check_optional_name(&request.name)?;
@@ -141,7 +138,7 @@ impl ArchiveService for ArchiveApi {
         request: Request<PullImageRequest>,
     ) -> Result<Answers<PullImageResponse>, Status> {
         let (by, deadline) = asked(&request)?;
-        let user = user_for(&by.owner, role(&request).and_then(requester).as_ref());
+        let user = worker_user(&request)?;
         let request = request.into_inner();
         audit::about(|| format!("image from {}", request.reference));
         check_reference(&request.reference)?;
@@ -154,8 +151,7 @@ impl ArchiveService for ArchiveApi {
         &self,
         request: Request<ResolveTagRequest>,
     ) -> Result<ResolveTagResponse, Status> {
-        let (by, _) = asked(&request)?;
-        let user = user_for(&by.owner, role(&request).and_then(requester).as_ref());
+        let user = worker_user(&request)?;
         let request = request.into_inner();
         audit::about(|| format!("tag {}", request.reference));
         check_reference(&request.reference)?;
@@ -163,6 +159,13 @@ impl ArchiveService for ArchiveApi {
         let digest = self.puller.digest(user, request).await?;
         Ok(ResolveTagResponse { digest })
     }
+}
+
+/// The user as whom a worker does the work of a request.
+fn worker_user<T>(request: &Request<T>) -> Result<User, Status> {
+    let (by, _) = asked(request)?;
+    let caller = role(request).and_then(requester);
+    Ok(user_for(&by.owner, caller.as_ref()))
 }
 
 impl ArchiveApi {
