@@ -1,18 +1,18 @@
 //! Gathers what the three directories have, plans the changes, and writes them.
 
+mod checks;
+mod report;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use client::{diff::OLD_GUEST_ADVICE, failure::Failure};
+use client::failure::Failure;
 use guest::files::check::stays_within;
-use proto::v1::{ApplyOptions, ApplyResponse, FileChange, OnConflict};
+use proto::v1::{ApplyOptions, OnConflict};
 use tokio::try_join;
-use tree::{
-    Applied, Change, Chunk, Commit, IgnoreFiles, Kind, MAX_BYTES, Node, git::IGNORE_FILE, names,
-};
-use unicode_normalization::UnicodeNormalization as _;
+use tree::{Applied, Change, Chunk, Commit, IgnoreFiles, Kind, Node, git::IGNORE_FILE, names};
 
 use crate::{
-    decide::{Conflict, Entries, Entry, Rules, keep_tree, settle_directories},
+    decide::{Conflict, Entries, Entry, Rules, settle_directories},
     earlier::{self, Edit, Record, Records, is_like},
     handle::Handle,
     select::{LeftOut, Selection, with_directories},
@@ -371,127 +371,6 @@ impl Plan {
         Ok(())
     }
 
-    /// The guest agent of 0.7.0 keeps the owner of a file that it replaces, drops its access list, and asks Git only about the
-    /// rules that it has already.
-    fn check_old_target(&self) -> Result<(), Failure> {
-        for change in self.writes() {
-            let (before, after) = (change.before, change.after);
-            let action = if names::split(&change.path).1 == IGNORE_FILE.as_bytes() {
-                "change an ignore rule"
-            } else if before.exists() && after.exists() && before.owner != after.owner {
-                "change an owner"
-            } else if before.kind == Kind::File && change.needs_content() && after.mode & 0o77 != 0
-            {
-                "replace a file and keep its access list"
-            } else {
-                continue;
-            };
-            let path = names::show(&change.path);
-            let problem = format!("{path}: the target's guest agent is too old to {action}");
-            return Err(Failure::refused(problem, OLD_GUEST_ADVICE));
-        }
-        Ok(())
-    }
-
-    fn check_size(&self) -> Result<(), Failure> {
-        if let Some(change) = self
-            .writes()
-            .find(|change| self.mode == Mode::Local && change.before.size > MAX_BYTES)
-        {
-            let problem = format!(
-                "{} is larger than 2 GiB, so its change could not be taken back",
-                names::show(&change.path)
-            );
-            return Err(Failure::refused(problem, "move it away first"));
-        }
-        let bytes = self
-            .contents()
-            .iter()
-            .fold(0, |sum, (_, node)| node.size.saturating_add(sum));
-        if bytes > MAX_BYTES {
-            let problem = format!(
-                "the changed files have {}, and the limit is 2 GiB",
-                units::show_size(bytes)
-            );
-            return Err(Failure::refused(
-                problem,
-                "name a smaller directory, or copy large files with `fpagent cp`",
-            ));
-        }
-        Ok(())
-    }
-
-    /// Finds new names that differ from another one in their directory only in case, or in the encoding of accents.
-    async fn check_case(&mut self, target: &mut Target) -> Result<(), Failure> {
-        let is_new = |entry: &Entry| entry.result.exists() && !entry.target.exists();
-        let new = Vec::from_iter(
-            self.entries
-                .iter()
-                .filter(|(_, entry)| is_new(entry))
-                .map(|(path, _)| path.clone()),
-        );
-        let directories = Vec::from_iter(BTreeSet::from_iter(
-            new.iter().map(|path| names::split(path).0.to_vec()),
-        ));
-
-        let folded = |path: &[u8]| {
-            let (directory, name) = names::split(path);
-            (
-                directory.to_vec(),
-                String::from_iter(names::show(name).to_uppercase().to_lowercase().nfd()),
-            )
-        };
-        let mut taken = BTreeMap::new();
-        for (directory, list) in directories
-            .iter()
-            .zip(target.handle.list(&directories, |list| list).await?)
-        {
-            let paths = list.iter().map(|name| names::join(directory, name));
-            let kept = paths.filter(|path| {
-                self.entries
-                    .get(path)
-                    .is_none_or(|entry| entry.result.exists())
-            });
-            taken.extend(kept.map(|path| (folded(&path), path)));
-        }
-
-        for path in new {
-            match taken.insert(folded(&path), path.clone()) {
-                // The target has got this very name since it was looked at, which the commit will find.
-                Some(other) if other == path => {}
-                Some(_) if target.ignores_case => {
-                    keep_tree(&mut self.entries, &path, Some(Conflict::Case))
-                }
-                Some(other) => self.warnings.push(format!(
-                    "{} and {} would collide on a file system that ignores case",
-                    names::show(&other),
-                    names::show(&path),
-                )),
-                None => {}
-            }
-        }
-        Ok(())
-    }
-
-    async fn check_open_files(&mut self, target: &mut Handle) -> Result<(), Failure> {
-        let is_replaced = |change: &Change| {
-            change.before.kind == Kind::File && !change.after.has_content_of(&change.before)
-        };
-        let replaced = Vec::from_iter(self.writes().filter(is_replaced).map(|change| change.path));
-        if replaced.is_empty() {
-            return Ok(());
-        }
-
-        for (path, program) in target.open_files(replaced).await? {
-            self.warnings.push(format!(
-                "{program:.100} has {:.1000} open, and keeps the old content until it is restarted: only files are applied, \
-                 not processes or the state of a database",
-                names::show(&path),
-            ));
-        }
-        Ok(())
-    }
-
     fn writes(&self) -> impl Iterator<Item = Change> {
         let written = self.entries.iter().filter(|(_, entry)| entry.is_written());
         written.map(|(path, entry)| Change {
@@ -633,50 +512,6 @@ impl Plan {
             _ => Fate::LeftOut,
         }
     }
-
-    /// Describes the plan, and whether it was written.
-    pub fn report(self) -> ApplyResponse {
-        let mut changes = BTreeMap::new();
-        for (path, why) in &self.left_out {
-            let action = if *why == LeftOut::Ignored {
-                "ignored"
-            } else {
-                "skipped"
-            };
-            changes.insert(
-                path.clone(),
-                FileChange {
-                    action: action.into(),
-                    path: names::show(path),
-                    detail: why.reason().into(),
-                },
-            );
-        }
-
-        // A directory that comes or goes with its entries needs no line of its own.
-        let written = self.entries.iter().filter(|(_, entry)| entry.is_written());
-        let parents = BTreeSet::from_iter(written.map(|(path, _)| names::split(path).0));
-        for (path, entry) in &self.entries {
-            let is_implied = parents.contains(path.as_slice())
-                && (!entry.target.exists() || !entry.result.exists());
-            if entry.conflict.is_some() || entry.is_overruled || entry.is_written() && !is_implied {
-                changes.insert(path.clone(), describe(path, entry));
-            }
-        }
-
-        ApplyResponse {
-            changes: changes.into_values().collect(),
-            conflicts: self
-                .entries
-                .values()
-                .filter(|entry| entry.conflict.is_some())
-                .count() as u32,
-            written: self.is_written,
-            base: self.base,
-            warnings: self.warnings,
-            saved: String::new(),
-        }
-    }
 }
 
 /// Reads what the two sides know of each other, and whether the last apply was interrupted.
@@ -779,57 +614,6 @@ async fn look_at(
         ..Entry::default()
     });
     Ok(paths.into_iter().zip(entries).collect())
-}
-
-fn describe(path: &[u8], entry: &Entry) -> FileChange {
-    let Entry {
-        base,
-        target,
-        source,
-        result,
-        ..
-    } = entry;
-    let has_both = [target, source]
-        .iter()
-        .all(|side| side.kind == Kind::File && !side.has_content_of(base));
-    let action = match (target.exists(), result.exists()) {
-        _ if entry.conflict.is_some() => "conflict",
-        _ if !entry.is_written() => "skipped",
-        (false, _) => "added",
-        (_, false) => "deleted",
-        _ if has_both && !result.has_content_of(source) => "merged",
-        _ => "changed",
-    };
-
-    let detail = match entry.conflict {
-        Some(conflict) => conflict.reason().to_owned(),
-        None if entry.discards_target => {
-            "the target's conflicting changes are discarded".to_owned()
-        }
-        None if entry.is_overruled => "the target wins its conflict".to_owned(),
-        None if target.kind == result.kind && target.owner != result.owner => {
-            let [old, new] = [target, result]
-                .map(|node| format!("{}:{} {:o}", node.owner.0, node.owner.1, node.mode));
-            format!("owner and mode {old} -> {new}")
-        }
-        None if target.kind == result.kind && target.mode != result.mode => {
-            format!("mode {:o} -> {:o}", target.mode, result.mode)
-        }
-        None if result.kind == Kind::File && source.mode & 0o6000 != 0 => {
-            "without its set-id bits".to_owned()
-        }
-        None => String::new(),
-    };
-    let is_directory = if result.exists() {
-        result.is_directory()
-    } else {
-        target.is_directory()
-    };
-    FileChange {
-        action: action.into(),
-        path: names::show(path) + if is_directory { "/" } else { "" },
-        detail,
-    }
 }
 
 /// Names the first of `paths`, and counts the others.
