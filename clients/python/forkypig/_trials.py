@@ -18,7 +18,7 @@ from . import _digests, _egress, _projects, _sandbox, aio
 from ._api import call
 from ._egress import Egress
 from ._projects import Compose, Inputs, Logins, Project
-from ._results import BuildError, Error, fork_error
+from ._results import BuildError, Error, fork_error, fork_warnings
 from ._sandbox import Sandbox, cluster_faults
 from ._sources import read_text
 from .v1 import lease_pb2, snapshot_pb2, vm_pb2
@@ -226,6 +226,8 @@ class Trial:
         [child] = (await call(partial(self._api.vms.Fork, timeout=3600), request)).children
         if child.error:
             raise Error(f"the fork has failed: {child.error}", fork_error(child).reason)
+        for warning in fork_warnings([child]):
+            _log.warning("%s: %s", self.name, warning)
         return aio.Vm(self._api, child.id, child.name)
 
 
