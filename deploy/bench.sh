@@ -81,7 +81,6 @@ is_among() { [[ " ${*:2} " == *" $1 "* ]]; } # WORD LIST...
 benchmark=''
 case ${1:-} in
     '' | -*) ;;
-    archives | http | sizes) die "the benchmark $1 no longer exists; --help lists the others" ;;
     *)
         is_among "$1" "${of_page[@]}" "${of_mechanisms[@]}" || die "there is no benchmark '$1'; --help lists them"
         benchmark=$1
@@ -100,7 +99,6 @@ while [ $# -gt 0 ]; do
         --beside | copies--beside | kvm--beside | start--beside | upgrade--beside) beside=$(realpath "${2:?--beside needs a program}"); shift ;;
         start--beside-images) beside_images=${2:?--beside-images needs a directory}; shift ;;
         soak--at-once | soak--interval | churn--at-once | churn--interval) soak_options+=("$1" "${2:?$1 needs a number}"); shift ;;
-        --prototypes | egress--beside) say "$1 no longer has an effect"; shift ;;
         *) usage >&2; exit 2 ;;
     esac
     shift
@@ -110,7 +108,6 @@ if is_among "$benchmark" start upgrade && [ -z "$beside" ]; then die "name the o
 
 out=$(realpath -m "${out:-$(target_dir)/bench}")
 profile=${FP_PROFILE:-dist}
-[ "$profile" != quick ] || profile=dev # its name in earlier releases
 images=$repo/.local/image
 export FPAGENT_GUEST=$images/tiny PYTHONPATH=$repo/tests/bench
 

@@ -79,10 +79,6 @@ cargo_build() ( # PROFILE [CARGO_OPTION...]
     cargo build "${@:2}" >&2 || exit
     # Helpers run it as other users, also if Cargo has built it under a private umask.
     [ ! -e "$(profile_dir dev)/fpagent" ] || chmod a+rx "$(profile_dir dev)/fpagent"
-
-    # The tutorial of earlier releases put this directory on the PATH.
-    mkdir -p "$(target_dir)/quick"
-    ln -sf ../debug/fpagent "$(target_dir)/quick/"
 )
 
 # Succeeds if this process has a capability.
