@@ -4,7 +4,7 @@ import argparse
 from pathlib import Path
 
 from . import busy, copies, forks, images, network, volumes
-from .node import running
+from .node import NO_READY_FORKS, running
 
 BENCHMARKS = {
     "forks": [forks.idle],
@@ -28,8 +28,10 @@ def main() -> None:
     scenarios = {scenario.__name__: scenario for scenario in BENCHMARKS[options.benchmark]}
     if not set(options.only or ()) <= set(scenarios):
         parser.error(f"choose the scenario from {', '.join(scenarios)}")
+    # The manual's first table shows the default settings.
+    settings = () if options.benchmark == "copies" else NO_READY_FORKS
     for name in options.only or scenarios:
-        with running(options.fpagent, options.out) as node:
+        with running(options.fpagent, options.out, options=settings) as node:
             scenarios[name](node, options.images)
 
 

@@ -21,7 +21,7 @@ LOADED = "loaded by the earlier release" if BESIDE else "loaded"
 
 
 def tiny(node: Node, images: Path) -> None:
-    with running(Path(BESIDE or node.program), node.logs, 7882, FPAGENT_FORK_SERVERS="0") as other:
+    with running(Path(BESIDE or node.program), node.logs, 7882, ["--fork-servers", "0"]) as other:
         for each in node, other:
             warm(each, images / "tiny", "256M")
         time.sleep(SETTLED)

@@ -14,6 +14,8 @@ from typing import Any
 MIB = 1 << 20
 LIMIT = 1800
 """Seconds that one command may take."""
+NO_READY_FORKS = ("--ready-forks", "0")
+"""Options of an agent whose every fork maps its memory."""
 
 
 def timed(work: Callable[..., object], *arguments: object) -> float:
@@ -116,8 +118,10 @@ def kibibytes(path: Path, names: str) -> int:
 
 
 @contextmanager
-def running(program: Path, folder: Path, port: int = 7881, **variables: str) -> Iterator[Node]:
-    """Runs an agent that logs to `folder`. Ready forks are off, so that every fork maps its memory."""
+def running(
+    program: Path, folder: Path, port: int = 7881, options: Sequence[str] = NO_READY_FORKS,
+) -> Iterator[Node]:
+    """Runs an agent with these `options` that logs to `folder`."""
     # /tmp may be in memory. Guests run as other users, and must be able to reach their files.
     with tempfile.TemporaryDirectory(prefix="fpb.", dir="/var/tmp") as home:
         os.chmod(home, 0o711)
@@ -125,12 +129,10 @@ def running(program: Path, folder: Path, port: int = 7881, **variables: str) -> 
         where = ["--data-dir", str(node.data)]
         create = [str(program), "init", *where, "--name", "bench", "--listen", f"127.0.0.1:{port}"]
         subprocess.run(create, check=True, capture_output=True)
-        command = [str(program), "run", *where, "--socket", str(node.socket), "--ready-forks", "0"]
+        command = [str(program), "run", *where, "--socket", str(node.socket), *options]
         with (
             (folder / "work.log").open("a") as log,
-            subprocess.Popen(
-                command, stdout=log, stderr=log, start_new_session=True, env=os.environ | variables,
-            ) as agent,
+            subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True) as agent,
         ):
             node.pid = agent.pid
             try:
