@@ -2865,8 +2865,8 @@ pub struct SnapshotSchedule {
     /// ones have all their copies.
     #[prost(uint32, tag = "2")]
     pub keep: u32,
-    /// Number of nodes that should hold each snapshot; 0 selects 1. A VM that is restored after the loss of its node has at
-    /// least 2. See `SnapshotService.ReplicateSnapshot`.
+    /// Number of nodes that should hold each snapshot. With 0, each gets a second copy where a named snapshot would. A VM
+    /// that is restored after the loss of its node has at least 2. See `SnapshotService.ReplicateSnapshot`.
     #[prost(uint32, tag = "3")]
     pub replicas: u32,
     /// Time of the next snapshot. Only in responses.

@@ -348,7 +348,8 @@ impl VmService for VmApi {
         {
             spec::complete_schedule(new, current);
         }
-        let snapshots = spec::schedule_change(schedule, request.stop_snapshots)?;
+        let snapshots =
+            spec::schedule_change(&self.cluster.state(), schedule, request.stop_snapshots)?;
         self.cluster.await_heartbeats(deadline).await?;
         let command = ProtectVm {
             vm: request.vm,
@@ -487,7 +488,9 @@ impl VmApi {
             spec,
             labels: request.labels.clone(),
             life: lifetime,
-            schedule: request.snapshots.map(spec::schedule),
+            schedule: request
+                .snapshots
+                .map(|new| spec::schedule(&cluster.state(), new)),
             ha,
             group: Some(request.group.clone()).filter(|group| !group.is_empty()),
             node_ports,

@@ -14,7 +14,9 @@ use crate::{
     features::{RELEASE_0_8, RESCUES},
     history::Line,
     ids::{NodeId, SnapshotId, VmId},
-    model::{CaptureMode, Ha, Millis, OperationState, Phase, Schedule, Snapshot, State, Vm},
+    model::{
+        CaptureMode, Ha, Millis, OperationState, Phase, Schedule, SecondCopies, Snapshot, State, Vm,
+    },
     names,
     owners::Actor,
     problem::Problem,
@@ -51,7 +53,21 @@ pub(super) fn check(
             },
         ));
     }
+    if schedule.replicas == 0 && state.has_feature(RELEASE_0_8) {
+        return Ok(());
+    }
     replicas::of_capture(state, node, schedule.replicas, candidates).map(drop)
+}
+
+/// The number of nodes that should hold a schedule's next snapshot. Unless its user has chosen one, it gets a second copy
+/// where a named snapshot would. An upload to the bucket counts as one.
+fn wanted_replicas(state: &State, schedule: &Schedule) -> u32 {
+    let needs_second_node =
+        state.second_copies == SecondCopies::All && state.bucket.is_none() && state.nodes.len() > 1;
+    match schedule.replicas {
+        0 => 1 + u32::from(needs_second_node),
+        chosen => chosen,
+    }
 }
 
 /// Sets or removes a VM's schedule. The schedule must have passed [`check`].
@@ -119,11 +135,12 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> O
     let outcome = capture::begin(state, now, *operation, &vm, None, new);
 
     // A snapshot with too few copies is better than none. The leader finds nodes for the others later.
-    let copies = replicas::as_many_as_there_are(state, vm.node, schedule.replicas, candidates);
+    let wanted = wanted_replicas(state, &schedule);
+    let copies = replicas::as_many_as_there_are(state, vm.node, wanted, candidates);
     if let Some(snapshot) = state.snapshots.get_mut(&operation.snapshot()) {
         let snapshot = Arc::make_mut(snapshot);
         snapshot.is_scheduled = true;
-        snapshot.replicas = schedule.replicas;
+        snapshot.replicas = wanted;
         snapshot.copies = copies;
     }
     // Nobody has asked for the snapshots of an implied schedule, so they must not change what an undo does.

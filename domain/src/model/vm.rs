@@ -325,7 +325,7 @@ pub struct Schedule {
     pub every: Millis,
     /// How many of the newest snapshots are kept.
     pub keep: u32,
-    /// How many nodes must hold each snapshot.
+    /// How many nodes must hold each snapshot. With 0, the cluster's setting for second copies decides.
     pub replicas: u32,
 }
 

@@ -205,3 +205,22 @@ fn what_cannot_be_is_refused() {
     elsewhere.node = 3 - elsewhere.node;
     world.wrong_state(elsewhere);
 }
+
+#[test]
+fn without_a_number_of_copies_a_schedule_follows_the_setting_of_the_cluster() {
+    for (scope, chosen, expected) in [
+        (SecondCopies::All, 0, 2),
+        (SecondCopies::All, 1, 1),
+        (SecondCopies::Off, 0, 1),
+    ] {
+        let mut world = World::new();
+        let vm = world.running("a");
+        let feature = features::RELEASE_0_8.to_owned();
+        world.state.features.insert(feature);
+        world.state.second_copies = scope;
+        world.ok(protect(1, chosen));
+
+        let snapshot = world.taken(vm);
+        assert_eq!(world.state.snapshots[&snapshot].copies.len(), expected);
+    }
+}

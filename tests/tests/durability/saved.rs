@@ -62,6 +62,23 @@ fn saved_work_survives_its_host() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_vm_with_a_schedule_survives_the_removal_of_its_host() -> anyhow::Result<()> {
+    let mut cluster = Cluster::with_minimal(3)?;
+    cluster.wait_settled()?;
+    fp(&cluster, "vm create db --image minimal --node node3 --wait")?;
+    fp(&cluster, "vm protect db --snapshot-every 1h")?;
+    wait_for("a second copy", TIMEOUT, || {
+        let mut all = items(&cluster, "snapshot")?.into_iter();
+        Ok(all.find(|one| one["safety"] == "replicated"))
+    })?;
+
+    lose_node3(&mut cluster)?;
+    fp(&cluster, "node rm --force node3")?;
+    fp(&cluster, "vm resume db")?;
+    cluster.wait_vm(1, "db", "running").map(drop)
+}
+
+#[test]
 fn no_call_gives_a_name_to_a_snapshot_that_is_only_in_memory() -> anyhow::Result<()> {
     let cluster = Cluster::start_running(2, with_failpoints())?;
     cluster.import_minimal("")?;
