@@ -205,9 +205,8 @@ fn identities_map_and_owners() -> anyhow::Result<()> {
         .run(&cluster)?;
     assert!(printed.contains("shard 0 of 1"), "{printed}");
 
-    let objects = "fpagent snapshot create web golden; fpagent share vm web --with ann";
     Page::read("guides/owners.md")?
-        .before("fpagent share", objects)?
+        .before("fpagent share", "fpagent snapshot create web golden")?
         .replace(&[("10.0.0.1:7400", &cluster.node(1).listen)])?
         .run(&cluster)
         .map(drop)
