@@ -153,7 +153,8 @@ impl State {
         let is_suspension = vm.is_some_and(|vm| vm.source == VmSource::Snapshot(snapshot.id));
         let is_of_build = snapshot.is_build_cache()
             || snapshot.is_of_open_build() && self.has_feature(RELEASE_0_8);
-        let is_saved_work = is_suspension || snapshot.is_named() && !is_of_build;
+        let is_saved_work =
+            is_suspension || snapshot.is_scheduled || snapshot.is_named() && !is_of_build;
         let has_own_rule = snapshot.replicas > 0 || snapshot.template.follows_nodes();
 
         is_in_scope && is_saved_work && !has_own_rule && self.has_feature(SECOND_COPIES)

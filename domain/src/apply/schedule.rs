@@ -10,13 +10,11 @@ use super::{
     removal, replicas, trails, yielding,
 };
 use crate::{
-    command::{Candidate, TakeScheduled},
+    command::{Candidate, Holding, TakeScheduled},
     features::{RELEASE_0_8, RESCUES},
     history::Line,
     ids::{NodeId, SnapshotId, VmId},
-    model::{
-        CaptureMode, Ha, Millis, OperationState, Phase, Schedule, SecondCopies, Snapshot, State, Vm,
-    },
+    model::{CaptureMode, Ha, Millis, OperationState, Phase, Schedule, Snapshot, State, Vm},
     names,
     owners::Actor,
     problem::Problem,
@@ -57,17 +55,6 @@ pub(super) fn check(
         return Ok(());
     }
     replicas::of_capture(state, node, schedule.replicas, candidates).map(drop)
-}
-
-/// The number of nodes that should hold a schedule's next snapshot. Unless its user has chosen one, it gets a second copy
-/// where a named snapshot would. An upload to the bucket counts as one.
-fn wanted_replicas(state: &State, schedule: &Schedule) -> u32 {
-    let needs_second_node =
-        state.second_copies == SecondCopies::All && state.bucket.is_none() && state.nodes.len() > 1;
-    match schedule.replicas {
-        0 => 1 + u32::from(needs_second_node),
-        chosen => chosen,
-    }
 }
 
 /// Sets or removes a VM's schedule. The schedule must have passed [`check`].
@@ -135,12 +122,11 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> O
     let outcome = capture::begin(state, now, *operation, &vm, None, new);
 
     // A snapshot with too few copies is better than none. The leader finds nodes for the others later.
-    let wanted = wanted_replicas(state, &schedule);
-    let copies = replicas::as_many_as_there_are(state, vm.node, wanted, candidates);
+    let copies = replicas::as_many_as_there_are(state, vm.node, schedule.replicas, candidates);
     if let Some(snapshot) = state.snapshots.get_mut(&operation.snapshot()) {
         let snapshot = Arc::make_mut(snapshot);
         snapshot.is_scheduled = true;
-        snapshot.replicas = wanted;
+        snapshot.replicas = schedule.replicas;
         snapshot.copies = copies;
     }
     // Nobody has asked for the snapshots of an implied schedule, so they must not change what an undo does.
@@ -190,14 +176,22 @@ fn is_due(state: &State, vm: &Vm, now: Millis) -> bool {
 /// with all its copies.
 fn release_oldest(state: &mut State, now: Millis, vm: VmId) {
     let mut all = scheduled(state, vm);
-    let safe = all
-        .iter()
-        .rfind(|one| one.is_held_as_asked())
-        .map(|one| one.id);
+    let held = all.iter().rfind(|one| one.is_held_as_asked());
+    let safe = newest_with_second_copy(state, &all).or(held.map(|one| one.id));
     all.pop();
     if let Some(oldest) = all.iter().find(|one| Some(one.id) != safe) {
         let_go(state, now, oldest.id);
     }
+}
+
+/// The newest of these snapshots that would survive its node, although nobody has chosen a number of copies for it.
+fn newest_with_second_copy(state: &State, all: &[Arc<Snapshot>]) -> Option<SnapshotId> {
+    let survives = |one: &&Arc<Snapshot>| {
+        one.replicas == 0
+            && one.stored().is_some()
+            && !state.has_single_copy(Holding::Snapshot(one.id))
+    };
+    all.iter().rfind(survives).map(|one| one.id)
 }
 
 /// Deletes surplus scheduled snapshots of the VM after snapshot `id` has changed. Does nothing if `id` is not a
@@ -221,7 +215,8 @@ fn prune(state: &mut State, now: Millis, vm: VmId) {
     let ready: Vec<&Arc<Snapshot>> = ready.collect();
     let safe = ready.iter().filter(|one| one.is_held_as_asked());
     let newest = ready.iter().take(keep);
-    let kept: BTreeSet<SnapshotId> = safe.take(keep).chain(newest).map(|one| one.id).collect();
+    let mut kept: BTreeSet<SnapshotId> = safe.take(keep).chain(newest).map(|one| one.id).collect();
+    kept.extend(newest_with_second_copy(state, &all));
     for one in ready.iter().filter(|one| !kept.contains(&one.id)) {
         let_go(state, now, one.id);
     }

@@ -12,6 +12,18 @@ fn world(keep: u32, replicas: u32) -> (World, VmId) {
     (world, id)
 }
 
+/// Like [`world`] with one kept snapshot, in a cluster of this release that has a setting for second copies.
+fn world_with_setting(scope: SecondCopies, replicas: u32) -> (World, VmId) {
+    let mut world = World::new();
+    let id = world.running("a");
+    for feature in [features::RELEASE_0_8, features::SECOND_COPIES] {
+        world.state.features.insert(feature.to_owned());
+    }
+    world.state.second_copies = scope;
+    world.ok(protect(1, replicas));
+    (world, id)
+}
+
 fn protect(keep: u32, replicas: u32) -> ProtectVm {
     ProtectVm {
         vm: "a".into(),
@@ -208,19 +220,31 @@ fn what_cannot_be_is_refused() {
 
 #[test]
 fn without_a_number_of_copies_a_schedule_follows_the_setting_of_the_cluster() {
-    for (scope, chosen, expected) in [
-        (SecondCopies::All, 0, 2),
-        (SecondCopies::All, 1, 1),
-        (SecondCopies::Off, 0, 1),
+    for (scope, chosen, wants_copy) in [
+        (SecondCopies::All, 0, true),
+        (SecondCopies::All, 1, false),
+        (SecondCopies::Off, 0, false),
     ] {
-        let mut world = World::new();
-        let vm = world.running("a");
-        let feature = features::RELEASE_0_8.to_owned();
-        world.state.features.insert(feature);
-        world.state.second_copies = scope;
-        world.ok(protect(1, chosen));
-
+        let (mut world, vm) = world_with_setting(scope, chosen);
         let snapshot = world.taken(vm);
-        assert_eq!(world.state.snapshots[&snapshot].copies.len(), expected);
+        let state = &world.state;
+        assert_eq!(
+            state.wants_second_copy(&state.snapshots[&snapshot]),
+            wants_copy
+        );
     }
+}
+
+#[test]
+fn the_newest_one_with_a_second_copy_stays_until_a_newer_one_has_its_own() {
+    let (mut world, vm) = world_with_setting(SecondCopies::All, 0);
+    let image = world.state.images.values().next().unwrap().id;
+    world.ok(ReportImage { image, node: 2 });
+    let copied = world.taken(vm);
+    world.copied(copied);
+
+    let [_, newest] = [(); 2].map(|()| world.taken(vm));
+    assert_eq!(world.snapshots_there(), [copied, newest]);
+    world.copied(newest);
+    assert_eq!(world.snapshots_there(), [newest]);
 }

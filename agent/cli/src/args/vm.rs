@@ -276,8 +276,8 @@ pub struct ScheduledArgs {
     /// Number of scheduled snapshots to keep [default: unchanged, at first 3].
     #[arg(long, value_name = "N", requires = "snapshot_every", value_parser = clap::value_parser!(u32).range(1..))]
     pub keep: Option<u32>,
-    /// Number of hosts that hold each scheduled snapshot [default: as for a named snapshot, usually 2; at least 2 with
-    /// --ha restore].
+    /// Number of hosts that hold each scheduled snapshot [default: unchanged, at first as for a named snapshot,
+    /// usually 2; at least 2 with --ha restore].
     #[arg(long, value_name = "N", requires = "snapshot_every", value_parser = clap::value_parser!(u32).range(1..))]
     pub replicas: Option<u32>,
 }
