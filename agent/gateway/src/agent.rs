@@ -89,7 +89,9 @@ impl dyn Agent {
         self.latest().await?;
         let mut published = self.published();
         let begun = Instant::now();
-        while (begun.elapsed() < RETRY_TIMEOUT || self.is_switching(vm)) && !self.is_stranded(vm) {
+        while !self.is_stranded(vm)
+            && (begun.elapsed() < RETRY_TIMEOUT || self.is_switching(vm).await?)
+        {
             let ended = published.wait_for(|now| !now.view.has_operation(vm));
             if timeout(RETRY_PAUSE, ended).await.is_ok() {
                 break;
@@ -98,11 +100,12 @@ impl dyn Agent {
         Ok(self.state())
     }
 
-    /// True while a node that is online suspends, resumes or resets a VM.
-    fn is_switching(&self, id: VmId) -> bool {
-        let state = self.state();
+    /// True while a node that is online suspends, resumes or resets a VM. Fails without a leader, because this node's copy
+    /// of the state would then show the operation for ever.
+    async fn is_switching(&self, id: VmId) -> Result<bool, Status> {
+        let state = self.latest().await?;
         let node = state.vms.get(&id).map(|vm| vm.node);
-        state.is_switching(id) && node.is_some_and(|node| !self.is_offline(node))
+        Ok(state.is_switching(id) && node.is_some_and(|node| !self.is_offline(node)))
     }
 
     /// True if a VM's resume cannot end before its node returns.
