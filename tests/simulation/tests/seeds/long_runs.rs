@@ -1,4 +1,4 @@
-//! Random faults and the directed scenarios. They take minutes, so CI runs them and the default set does not.
+//! Random faults, large clusters and the directed scenarios. They take minutes, so CI runs them and the default set does not.
 
 use crate::simulate;
 
@@ -14,6 +14,34 @@ fn answers_are_right_despite_faults() -> anyhow::Result<()> {
     // What one short run reaches is a matter of chance. Together, they must carry out each kind of check.
     let is_never_reached = |mark| unreached.iter().all(|marks| marks.contains(mark));
     assert!(!unreached[0].iter().any(is_never_reached), "{unreached:?}");
+    Ok(())
+}
+
+#[test]
+fn the_same_seed_gives_the_same_trace() -> anyhow::Result<()> {
+    let arguments = ["--span=3s", "--trace"];
+    let trace = simulate(1, &arguments)?;
+    assert!(trace.contains("FAULT") && trace.contains("has succeeded"));
+
+    // Logging changes nothing.
+    let again = simulate(1, &[&arguments[..], &["--log=agent_common=info"]].concat())?;
+    let events = again
+        .lines()
+        .filter(|line| !line.contains(" agent_common::"));
+    let mut lines = trace.lines().zip(events);
+    assert_eq!(lines.find(|(first, second)| first != second), None);
+
+    let brief = ["--contract", "--trace"];
+    let (one, other) = (simulate(1, &brief)?, simulate(2, &brief)?);
+    assert!(one.lines().take(50).ne(other.lines().take(50)));
+    Ok(())
+}
+
+/// With this many nodes, each fork names only some of them as candidates.
+#[test]
+fn a_burst_of_creations_is_measured() -> anyhow::Result<()> {
+    let printed = simulate(1, &["--nodes=14", "--burst=30"])?;
+    assert!(printed.contains("creations for each second"), "{printed}");
     Ok(())
 }
 

@@ -19,26 +19,6 @@ fn simulate(seed: u64, arguments: &[&str]) -> anyhow::Result<String> {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_trace() -> anyhow::Result<()> {
-    let arguments = ["--span=3s", "--trace"];
-    let trace = simulate(1, &arguments)?;
-    assert!(trace.contains("FAULT") && trace.contains("has succeeded"));
-
-    // Logging changes nothing.
-    let again = simulate(1, &[&arguments[..], &["--log=agent_common=info"]].concat())?;
-    let events = again
-        .lines()
-        .filter(|line| !line.contains(" agent_common::"));
-    let mut lines = trace.lines().zip(events);
-    assert_eq!(lines.find(|(first, second)| first != second), None);
-
-    let brief = ["--contract", "--trace"];
-    let (one, other) = (simulate(1, &brief)?, simulate(2, &brief)?);
-    assert!(one.lines().take(50).ne(other.lines().take(50)));
-    Ok(())
-}
-
-#[test]
 fn a_cluster_grows_and_shrinks_under_load() -> anyhow::Result<()> {
     let printed = simulate(1, &["--grow=6"])?;
     assert!(
@@ -53,13 +33,5 @@ fn a_cluster_with_paused_sandboxes_is_measured() -> anyhow::Result<()> {
     let printed = simulate(1, &["--nodes=3", "--sandboxes=300", "--span=1s"])?;
     assert!(printed.contains("of which 60 run"), "{printed}");
     assert!(printed.contains("sent by the leader"), "{printed}");
-    Ok(())
-}
-
-/// With this many nodes, each fork names only some of them as candidates.
-#[test]
-fn a_burst_of_creations_is_measured() -> anyhow::Result<()> {
-    let printed = simulate(1, &["--nodes=14", "--burst=30"])?;
-    assert!(printed.contains("creations for each second"), "{printed}");
     Ok(())
 }
