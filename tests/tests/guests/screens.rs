@@ -70,7 +70,9 @@ fn a_picture_survives_fork_reset_suspension_move_and_import() -> anyhow::Result<
     fp(&cluster, 2, &format!("snapshot import {archive} --name t"))?;
     fp(&cluster, 1, "fork @t --name imported")?;
     shows_it("imported")?;
-    fp(&cluster, 1, "vm restart imported")?;
+    // This guest ignores a request to shut down, for which `vm restart` would wait.
+    fp(&cluster, 1, "vm stop --force imported")?;
+    fp(&cluster, 1, "vm start imported")?;
     wait_printed(&cluster, "imported", ">")
 }
 
