@@ -61,8 +61,8 @@ impl gateway::Agent for Backend {
         answer
     }
 
-    fn token_secret(&self, state: &State) -> Option<[u8; 32]> {
-        vault::token_secret(state, &self.node.cluster.authority())
+    fn token_secrets(&self, state: &State) -> trust::encryption::TokenSecrets {
+        vault::token_secrets(state, &self.node.cluster.authority())
     }
 
     async fn create_token_secret(&self, deadline: Instant) -> Result<(), Status> {

@@ -79,8 +79,8 @@ impl Unauthenticated<'_> {
         purpose: Purpose,
     ) -> Result<Caller, Status> {
         self.admit(|state| {
-            let secret = self.admission.agent.token_secret(state);
-            Tokens { state, secret }.key_of(token, subject, purpose)
+            let secrets = self.admission.agent.token_secrets(state);
+            Tokens { state, secrets }.key_of(token, subject, purpose)
         })
         .await
     }

@@ -34,8 +34,8 @@ pub trait Agent: Send + Sync + 'static {
     async fn catch_up(&self, deadline: Instant) -> Result<(), Status>;
     /// Answers a gRPC request for the [`trust::tls::accept::Peer`] in its extensions.
     async fn call(&self, request: Request<Body>) -> Response<Body>;
-    /// The cluster's secret for tokens, if `state` has one.
-    fn token_secret(&self, state: &State) -> Option<[u8; 32]>;
+    /// The cluster's secrets for tokens, if `state` has any.
+    fn token_secrets(&self, state: &State) -> trust::encryption::TokenSecrets;
     /// Gives the cluster a secret for tokens, unless it has one.
     async fn create_token_secret(&self, deadline: Instant) -> Result<(), Status>;
     /// Adds a call of MCP to the cancelled ones, on all nodes that are online.

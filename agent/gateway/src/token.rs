@@ -7,6 +7,7 @@ use domain::{CertificateId, State};
 use ring::hmac;
 use tokio::time::Instant;
 use tonic::Status;
+use trust::encryption::TokenSecrets;
 
 use crate::{
     agent::retry,
@@ -46,15 +47,15 @@ pub async fn issue(caller: &Caller, subject: u128, purpose: Purpose) -> Result<S
 
 fn of_caller(caller: &Caller, subject: u128, purpose: Purpose) -> Option<String> {
     let state = &caller.agent.state();
-    let secret = caller.agent.token_secret(state);
-    Tokens { state, secret }.derive(caller.user.certificate, subject, purpose)
+    let secrets = caller.agent.token_secrets(state);
+    Tokens { state, secrets }.derive(caller.user.certificate, subject, purpose)
 }
 
 /// The tokens that are valid in one version of the state.
 pub struct Tokens<'a> {
     pub state: &'a State,
-    /// See [`crate::Agent::token_secret`].
-    pub secret: Option<[u8; 32]>,
+    /// See [`crate::Agent::token_secrets`].
+    pub secrets: TokenSecrets,
 }
 
 impl Tokens<'_> {
@@ -66,7 +67,13 @@ impl Tokens<'_> {
 
         let mut signer = record.key_hash?.to_vec();
         if !is_kept {
-            signer.extend(self.secret?);
+            let replacement = self.state.replacement.as_ref();
+            let secret = if replacement.is_some_and(|one| one.new.fingerprint == record.authority) {
+                self.secrets.of_successor
+            } else {
+                self.secrets.usual
+            };
+            signer.extend(secret?);
         }
 
         let message = [&subject.to_be_bytes()[..], &[purpose as u8]].concat();
@@ -116,11 +123,18 @@ mod tests {
         state
     }
 
+    fn usual(secret: Option<[u8; 32]>) -> TokenSecrets {
+        TokenSecrets {
+            usual: secret,
+            of_successor: None,
+        }
+    }
+
     #[test]
     fn a_token_fits_one_key_one_sandbox_and_one_purpose() {
         let tokens = Tokens {
             state: &state(OLD_VM, 0),
-            secret: Some([9; 32]),
+            secrets: usual(Some([9; 32])),
         };
         let token = tokens.derive(NEW_KEY, NEW_VM, Purpose::Ports).unwrap();
 
@@ -135,18 +149,18 @@ mod tests {
     fn the_state_alone_gives_only_the_tokens_of_old_keys_for_old_sandboxes() {
         let backup = Tokens {
             state: &state(u128::MAX, u128::MAX),
-            secret: None,
+            secrets: usual(None),
         };
         let state = &state(OLD_VM, 0);
 
-        for secret in [None, Some([9; 32])] {
+        for secrets in [None, Some([9; 32])].map(usual) {
             for (key, vm, is_valid) in [
                 (OLD_KEY, OLD_VM, true),
                 (OLD_KEY, NEW_VM, false),
                 (NEW_KEY, OLD_VM, false),
             ] {
                 let token = backup.derive(key, vm, Purpose::Guest).unwrap();
-                let found = Tokens { state, secret }.key_of(&token, vm, Purpose::Guest);
+                let found = Tokens { state, secrets }.key_of(&token, vm, Purpose::Guest);
                 assert_eq!(found, is_valid.then_some(key));
             }
         }

@@ -70,6 +70,14 @@ impl EncryptionKey {
     }
 }
 
+/// The secrets on which the gateway's tokens depend. The authority that has issued an API key decides which one its tokens use.
+#[derive(Clone, Copy)]
+pub struct TokenSecrets {
+    pub usual: Option<[u8; 32]>,
+    /// For the new authority of the latest replacement. `None` on a node that does not use that authority yet.
+    pub of_successor: Option<[u8; 32]>,
+}
+
 /// Derives a secret for one purpose from a random key. The secret reveals nothing about the key.
 pub fn derive_secret(key: &[u8], purpose: &str) -> [u8; 32] {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), purpose.as_bytes());

@@ -66,7 +66,7 @@ pub struct ReplaceAuthority {
     pub new: AuthorityCertificate,
     pub cross: Vec<u8>,
     pub is_compromised: bool,
-    /// The key of the vault, encrypted for `new`. Empty without a vault.
+    /// The keys of the vault, encrypted for `new`. Empty without a vault.
     pub vault_key: Vec<u8>,
 }
 

@@ -8,7 +8,7 @@ use crate::{authority::Fingerprint, layout::layouts};
 /// The keys that the cluster's secrets need.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vault {
-    /// The key that encrypts the secrets. It is itself encrypted with the key of the cluster's authority, which no
+    /// The keys that encrypt the secrets. They are themselves encrypted with the key of the cluster's authority, which no
     /// record contains: once for each authority that a node may be using.
     pub keys: BTreeMap<Fingerprint, Vec<u8>>,
     /// The certificate, in PEM, that guests trust for hosts with header rules.

@@ -78,12 +78,12 @@ pub async fn admit(
     };
 
     let state = unauthenticated.admission.agent.latest().await?;
-    let secret = unauthenticated.admission.agent.token_secret(&state);
+    let secrets = unauthenticated.admission.agent.token_secrets(&state);
     let turn = SEARCHES.acquire().await;
     let found = spawn_blocking(move || {
         let _turn = turn;
         let state = &state;
-        search(&Tokens { state, secret }, vm, &url)
+        search(&Tokens { state, secrets }, vm, &url)
     });
     let found = found
         .await
