@@ -5445,6 +5445,9 @@ pub struct BuildProject {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// The policy with which the entry point or the services start, and which the result keeps. Unset for that of the build.
+    #[prost(message, optional, tag = "9")]
+    pub start_egress: ::core::option::Option<EgressPolicy>,
     /// What the directory is.
     #[prost(oneof = "build_project::Kind", tags = "2, 3")]
     pub kind: ::core::option::Option<build_project::Kind>,

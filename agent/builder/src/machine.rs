@@ -7,12 +7,12 @@ use std::{
 };
 
 use bytes::BytesMut;
-use client::{exec, failure::Failure, reach::Reach};
+use client::{change, exec, failure::Failure, reach::Reach};
 use container::dockerfile::Scope;
 use guest::container::BUSYBOX;
 use proto::v1::{
-    ExecRequest, ExecStart, ReadLogsRequest, Reason, exec_end::How, exec_request::Part as In,
-    exec_response::Part as Out,
+    EgressPolicy, ExecRequest, ExecStart, ReadLogsRequest, Reason, exec_end::How,
+    exec_request::Part as In, exec_response::Part as Out,
 };
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _},
@@ -105,6 +105,21 @@ impl<'a> RunningVm<'a> {
             .await?;
         check(ending)?;
         Ok(String::from_utf8_lossy(&text).into_owned())
+    }
+
+    /// Changes the VM's egress policy, unless `policy` is `None`. Returns when the change is enforced.
+    pub async fn set_egress(&self, policy: Option<&EgressPolicy>) -> Result<(), Failure> {
+        if policy.is_some() {
+            change!(
+                self.reach,
+                egress.set_egress,
+                SetEgressRequest {
+                    vm: self.id.clone(),
+                    policy: policy.cloned()
+                }
+            )?;
+        }
+        Ok(())
     }
 
     /// Returns the numbers of `USER[:GROUP]`.

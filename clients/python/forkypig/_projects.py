@@ -11,14 +11,15 @@ import tempfile
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import IO
 
-from . import _compose, _dockerfiles, _local_images
+from . import _compose, _dockerfiles, _egress, _local_images
 from ._api import Api, call
 from ._compose.variables import Shell
+from ._egress import Egress
 from ._images import Progress
 from ._local_images import LocalImage
 from ._results import BuildError, Error
@@ -52,6 +53,8 @@ class _Project:
     """Free space on the disk, and at least 10 GiB."""
     exclude: Sequence[str] = ()
     """Patterns for files and directories that stay on this computer, as in `Path.match`."""
+    start_egress: Egress | None = None
+    """The policy with which the entry point or the services start, and which forks inherit. By default, the build's."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,9 +103,12 @@ class Inputs:
         project = self.project
         recipe = self.recipe.SerializeToString(deterministic=True).hex()
         images = [image.id for image in map(_find_image_once, sorted(self.sources.images)) if image]
-        settings = [project.ready, project.cpus, project.memory_mib, project.disk_mib]
+        settings = [project.ready, project.cpus, project.memory_mib, project.disk_mib, repr(project.start_egress)]
         files = self.sources.digest(self.sources.needed)
         return hashlib.sha256(json.dumps([recipe, images, settings, files]).encode()).hexdigest()
+
+    def starting_with(self, egress: Egress) -> "Inputs":
+        return replace(self, project=replace(self.project, start_egress=egress))
 
     def tagged_images(self) -> list[str]:
         """Returns the images that a build gets from registries by their tags."""
@@ -165,7 +171,7 @@ async def build(
     start = template_pb2.StartBuildRequest(project=inputs.recipe, ready_command=project.ready, skip_cache=skip_cache)
     start.project.MergeFrom(template_pb2.BuildProject(
         archive=await asyncio.to_thread(lambda: inputs.sources.digest(inputs.sources.all())), lease=lease,
-        ready_timeout_ms=math.ceil(project.ready_timeout * 1000),
+        ready_timeout_ms=math.ceil(project.ready_timeout * 1000), start_egress=_egress.message(project.start_egress),
         logins={host: template_pb2.RegistryLogin(user=one[0], password=one[1]) for host, one in (logins or {}).items()},
     ))
 

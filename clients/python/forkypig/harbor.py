@@ -79,6 +79,10 @@ class Environment(BaseEnvironment):
         try:
             inputs = await asyncio.to_thread(read, self._project(force_build))
             egress = _egress(self.network_policy)
+            # With Docker, the rules do not apply to a service with its own network, which may download at its start.
+            has_own_network = any("networks" in one or "network_mode" in one for one in inputs.services.values())
+            if egress.scope == "none" and not has_own_network:
+                inputs = inputs.starting_with(egress)
             await self._trial.start(self.environment_name, inputs, egress=egress, rebuild=force_build)
         except BuildError as error:
             raise SandboxBuildFailedError(str(error)) from None

@@ -68,7 +68,8 @@ class Provider(SandboxEnvironment):
         name = f"{task_name:.24}-{active.sample.id}-{active.epoch}" if active else task_name
         trial = Trial(name, run=active.eval_id if active else "")
         # As with Docker, only a Compose file can give a sandbox a network.
-        await trial.start(task_name, inputs, egress=None if isinstance(inputs.project, Compose) else Egress("none"))
+        egress = None if isinstance(inputs.project, Compose) else Egress("none")
+        await trial.start(task_name, inputs.starting_with(egress) if egress else inputs, egress=egress)
         if default not in trial.sandboxes:
             await trial.end()
             raise BuildError("the project must have a service named `default`, or one with `x-default: true`")

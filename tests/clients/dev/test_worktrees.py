@@ -3,6 +3,8 @@
 import re
 import shlex
 import signal
+import threading
+from http.server import HTTPServer, SimpleHTTPRequestHandler
 
 import httpx
 from conftest import DOCKERFILE, IMAGES, OPTIONS
@@ -487,6 +489,25 @@ def test_rules_of_the_user_do_not_keep_a_machine_open_or_from_starting(tree):
     assert "dev --rm" in tree.sh("! $FPAGENT dev --fresh 2>&1")
     tree.fp("dev", "--rm")
     tree.dev("true")
+
+
+def test_the_entry_point_of_a_new_machine_starts_with_the_users_policy(tree):
+    with HTTPServer(("127.0.0.1", 0), SimpleHTTPRequestHandler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        address = f"10.0.2.2:{server.server_port}"
+        tree.sh(f"""sed -i 's/"--disk"/"--allow", "{address}", &/' forkypig.toml; sed -i /^CMD/d Dockerfile""")
+        with (tree / "Dockerfile").open("a") as file:
+            file.write(f"CMD wget -q -O /page http://{address}/; echo $? >/status; sleep 600\nREADY test -s /status\n")
+        assert tree.dev("cat /status") == "0\n"
+
+        tree.fp("vm", "egress", ".", "--egress", "none")
+        tree.fp("dev", "--fresh")
+        assert tree.dev("cat /status") == "1\n"
+
+        # Another worktree gets no start that had this policy.
+        tree.commit()
+        assert tree.add("other").dev("cat /status") == "0\n"
+        server.shutdown()
 
 
 def test_the_entry_point_gets_its_stop_signal(tree):

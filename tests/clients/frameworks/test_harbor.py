@@ -1,6 +1,7 @@
 """Harbor, unchanged, with our environment."""
 
 import asyncio
+import json
 import os
 import time
 
@@ -139,5 +140,24 @@ def test_the_network_rules_of_a_task_hold(task, tmp_path):
         "solution/solve.sh": f"#!/bin/bash\n{reaches_registry} >/tmp/answer\n",
         "tests/test.sh": f"#!/bin/bash\n[ -s /tmp/answer ] && ! {reaches_registry}\n"
                          "echo $((!$?)) >/logs/verifier/reward.txt\n",
+    })
+    assert outcomes(harbor_runs.run(task, tmp_path / "jobs")) == [1]
+
+
+@pytest.mark.parametrize("kind", ["dockerfile", "compose"])
+def test_services_start_with_the_network_rules_of_their_task(kind, tmp_path):
+    task = write_harbor_task(tmp_path / unique(), 1, "dockerfile")
+    start = "timeout 20 wget -qO- http://10.0.2.2:5000/v2/; echo $? >/tmp/status; sleep 100000"
+    files = {"environment/Dockerfile": f"FROM small\nCMD {start}\nREADY test -s /tmp/status\n"}
+    if kind == "compose":
+        check = {"test": "test -s /tmp/status", "interval": "2s", "retries": 60}
+        services = {"main": {"command": ["sh", "-c", start.replace("$", "$$")], "healthcheck": check}}
+        files["environment/Dockerfile"] = "FROM small\n"
+        files["environment/docker-compose.yaml"] = json.dumps({"services": services})
+    settings = (task / "task.toml").read_text().partition("[environment.healthcheck]")[0]
+    write(task, files | {
+        "task.toml": settings + 'network_mode = "no-network"\n',
+        "solution/solve.sh": "#!/bin/bash\n",
+        "tests/test.sh": "#!/bin/bash\necho $(($(</tmp/status) != 0)) >/logs/verifier/reward.txt\n",
     })
     assert outcomes(harbor_runs.run(task, tmp_path / "jobs")) == [1]

@@ -13,7 +13,8 @@ use std::{collections::BTreeMap, time::Duration};
 use client::{failure::Failure, progress::Progress};
 use container::{dockerfile::absolute, image::Pull};
 use guest::container::{Config, PATH};
-use proto::v1::{ComposeSources, Snapshot};
+use prost::Message;
+use proto::v1::{ComposeSources, EgressPolicy, Snapshot};
 use serde_json::json;
 
 pub use self::{docker::SCRIPT, files::ProjectFiles};
@@ -117,7 +118,7 @@ pub struct ComposeBuild {
 pub async fn build(cluster: Cluster<'_>, inputs: &ComposeBuild) -> Result<Snapshot, Failure> {
     let name = &inputs.name;
     check_name(cluster, name).await?;
-    let last_step = build_warm(cluster, inputs).await?;
+    let last_step = build_warm(cluster, inputs, None).await?;
     if let Some(snapshot) = lock_result(cluster, name, &last_step).await? {
         return Ok(snapshot);
     }
@@ -132,15 +133,18 @@ pub async fn build(cluster: Cluster<'_>, inputs: &ComposeBuild) -> Result<Snapsh
     Ok(snapshot)
 }
 
-/// Runs the build, and returns a snapshot of the cache.
+/// Runs the build, and returns a snapshot of the cache. With `egress`, the services start with that policy.
 pub(crate) async fn build_warm(
     cluster: Cluster<'_>,
     inputs: &ComposeBuild,
+    egress: Option<&EgressPolicy>,
 ) -> Result<String, Failure> {
     let (mut steps, _) = build_services(cluster, inputs).await?;
 
     eprintln!("==> starting the services");
-    let starting = steps.step(json!(["up", inputs.ready]), async |machine| {
+    let key = json!(["up", inputs.ready, egress.map(Message::encode_to_vec)]);
+    let starting = steps.step(key, async |machine| {
+        machine.set_egress(egress).await?;
         health::start_services(machine, inputs.ready_timeout).await?;
         if !inputs.ready.is_empty() {
             let ready = tool(&["sh", "-c", &inputs.ready]);
@@ -171,11 +175,15 @@ pub async fn build_cold(cluster: Cluster<'_>, inputs: &ComposeBuild) -> Result<C
     })
 }
 
-/// Starts the services in a fork of a [`Cold`] snapshot, whose files may have changed since.
+/// Builds the services' images. A fork of a [`Cold`] snapshot needs this again if its files have changed.
+pub async fn build_images(machine: &RunningVm<'_>) -> Result<(), Failure> {
+    let built = machine.run(script(&["build"])).await;
+    built.map_err(|failure| about("docker compose build", &failure))
+}
+
+/// Starts the services after [`build_images`].
 pub async fn start(machine: &RunningVm<'_>, timeout: Duration) -> Result<(), Failure> {
     eprintln!("==> starting the services");
-    let built = machine.run(script(&["build"])).await;
-    built.map_err(|failure| about("docker compose build", &failure))?;
     health::start_services(machine, timeout).await?;
     machine.run(script(&["record_services"])).await
 }
@@ -223,8 +231,7 @@ async fn build_services<'a>(
     let building = steps.step(key, async |machine| {
         install(machine, inputs).await?;
         if model.has_builds() {
-            let built = machine.run(script(&["build"])).await;
-            built.map_err(|failure| about("docker compose build", &failure))?;
+            build_images(machine).await?;
         }
         Ok(())
     });

@@ -7,7 +7,8 @@ use client::{
     progress::Progress,
 };
 use guest::container::{BUSYBOX, CONFIG, Config};
-use proto::v1::{ExecStart, Image, Snapshot, SnapshotState, exec_end::How};
+use prost::Message;
+use proto::v1::{EgressPolicy, ExecStart, Image, Snapshot, SnapshotState, exec_end::How};
 use serde_json::json;
 
 use super::stage::Built;
@@ -119,6 +120,7 @@ pub(super) async fn finish(
 pub(super) async fn start(
     cluster: Cluster<'_>,
     built: Built<'_>,
+    egress: Option<&EgressPolicy>,
     timeout: Duration,
 ) -> Result<String, Failure> {
     let Built { scope, mut steps } = built;
@@ -129,8 +131,14 @@ pub(super) async fn start(
         None => Some(tool(&[BUSYBOX, "sleep", "1"])),
     };
 
-    let inputs = json!(["start", scope.config, scope.ready]);
+    let inputs = json!([
+        "start",
+        scope.config,
+        scope.ready,
+        egress.map(Message::encode_to_vec)
+    ]);
     let starting = steps.step(inputs, async |machine| {
+        machine.set_egress(egress).await?;
         store_config(machine, &scope.config).await?;
         match ready {
             Some(ready) => wait_until_ready(cluster, machine, ready, timeout).await,

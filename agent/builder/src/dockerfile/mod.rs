@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use client::failure::Failure;
 use container::dockerfile::Scope;
-use proto::v1::{Image, Snapshot};
+use proto::v1::{EgressPolicy, Image, Snapshot};
 
 pub(crate) use self::finish::{check_name, lock_result, repeat_until_success};
 use self::stage::Stages;
@@ -49,6 +49,8 @@ pub(crate) struct Startup<'a> {
     pub idle_command: &'a [String],
     /// A shell command in place of `READY`, or empty.
     pub ready: &'a str,
+    /// A policy in place of the build's.
+    pub egress: Option<&'a EgressPolicy>,
 }
 
 /// Runs the build and starts the entry point. Returns a snapshot of the cache, and makes no image.
@@ -74,5 +76,5 @@ pub(crate) async fn build_warm(
         built.scope.ready = Some(["/bin/sh", "-c", startup.ready].map(Into::into).into());
     }
 
-    finish::start(cluster, built, inputs.ready_timeout).await
+    finish::start(cluster, built, startup.egress, inputs.ready_timeout).await
 }

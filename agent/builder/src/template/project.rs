@@ -49,7 +49,8 @@ pub async fn build(
         None => return Err(Failure::refused("the project has no kind", "")),
         Some(Kind::Dockerfile(kind)) => upload.build_dockerfile(cluster, kind).await?,
         Some(Kind::Compose(kind)) => {
-            compose::build_warm(cluster, &upload.compose(kind).await?).await?
+            let inputs = upload.compose(kind).await?;
+            compose::build_warm(cluster, &inputs, project.start_egress.as_ref()).await?
         }
     };
 
@@ -117,6 +118,7 @@ impl Upload<'_> {
             variables: &self.project.variables,
             idle_command: &kind.idle_command,
             ready: &self.request.ready_command,
+            egress: self.project.start_egress.as_ref(),
         };
         dockerfile::build_warm(cluster, &inputs, startup).await
     }

@@ -16,7 +16,10 @@ use proto::v1::{
     OnHostLoss, ProtectVmRequest, Vm,
 };
 
-use super::{session::Dev, snapshots};
+use super::{
+    session::{Dev, FORGET_HINT},
+    snapshots,
+};
 use crate::commands::worktree_vm::{LIFETIME, ttl};
 
 /// A file in the worktree's state, with the VM that is being replaced.
@@ -72,8 +75,7 @@ pub(super) async fn create(
     };
     let old: Option<Vm> = read(dev, REPLACED)?;
     if let Some(old) = &old {
-        let built: Option<EgressPolicy> = read(dev, BUILT_EGRESS)?;
-        request.egress = egress(old).and_then(|policy| users_part(policy, built.as_ref()));
+        request.egress = users_egress(dev, Some(old.clone()))?;
         request.keep = keep_for(longer_lifetime(old).unwrap_or(LIFETIME));
         request.sleep_after_ms = old.sleep_after_ms;
         request.checkpoints = Some(old.checkpoints.unwrap_or_default());
@@ -91,7 +93,7 @@ pub(super) async fn create(
     }
     let forked = snapshots::fork(dev.context, warm, request).await;
     forked.map_err(|failure| match old {
-        Some(_) => failure.and("`fpagent dev --rm` forgets the settings of the old machine"),
+        Some(_) => failure.and(FORGET_HINT),
         None => failure,
     })?;
     let new = ask!(reach, vms.get_vm, GetVmRequest { vm: name.clone() })?;
@@ -109,6 +111,14 @@ pub(super) async fn create(
         );
     }
     Ok(Some(old))
+}
+
+/// Returns the user's change to the policy of `vm`, or else to that of a VM whose replacement has failed.
+pub(super) fn users_egress(dev: &Dev<'_>, vm: Option<Vm>) -> io::Result<Option<EgressPolicy>> {
+    let vm = vm.or(read(dev, REPLACED)?);
+    let built: Option<EgressPolicy> = read(dev, BUILT_EGRESS)?;
+    let policy = vm.as_ref().and_then(egress);
+    Ok(policy.and_then(|policy| users_part(policy, built.as_ref())))
 }
 
 /// What the user has made of the `built` policy, as a change for the next build's. Rules that were only added have no

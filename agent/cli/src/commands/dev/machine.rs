@@ -98,10 +98,7 @@ impl<'a> Machine<'a> {
 
     /// True if the worktree has changed since the last sync, or if the VM may have, by an undo. Does not wake the VM.
     pub async fn is_stale(&mut self) -> Result<bool, Failure> {
-        let vm = self.link.vm.clone();
-        let (files, found) = join!(self.dev.worktree.list(), async {
-            ask!(self.reach(), vms.get_vm, GetVmRequest { vm: vm.clone() })
-        });
+        let (files, found) = join!(self.dev.worktree.list(), self.describe());
         let files = files?;
         let inputs = inputs::of(&self.dev.project()?, &files)?;
 
@@ -258,20 +255,21 @@ impl<'a> Machine<'a> {
             self.check_unused()?;
         }
 
-        let warm = snapshots::warm(self.dev, files, Purpose::Worktree, renewal).await?;
+        let current = if is_replaced {
+            Some(self.describe().await?)
+        } else {
+            None
+        };
+        let egress = kept::users_egress(self.dev, current)?;
+        let warm =
+            snapshots::warm(self.dev, files, Purpose::Worktree, renewal, egress.as_ref()).await?;
         if is_replaced {
             // A build takes a while.
             examine_all(&self.link).await;
             let mirror = self.look().await?;
             self.bring_back(mirror).await?;
             *files = self.dev.worktree.list().await?;
-            let old = ask!(
-                self.reach(),
-                vms.get_vm,
-                GetVmRequest {
-                    vm: self.link.vm.clone()
-                }
-            )?;
+            let old = self.describe().await?;
             self.save(&old).await?;
             kept::remember(self.dev, &old)?;
             self.delete().await?;
@@ -289,6 +287,11 @@ impl<'a> Machine<'a> {
             kept::protect(self.reach(), old).await?;
         }
         Ok(mirror)
+    }
+
+    async fn describe(&self) -> Result<Vm, Failure> {
+        let vm = &self.link.vm;
+        ask!(self.reach(), vms.get_vm, GetVmRequest { vm: vm.clone() })
     }
 
     /// Keeps the machine's state, which may be a database with the user's data.
@@ -407,7 +410,7 @@ impl<'a> Machine<'a> {
         }
 
         let vm = || self.link.vm.clone();
-        match ask!(self.reach(), vms.get_vm, GetVmRequest { vm: vm() }) {
+        match self.describe().await {
             Err(failure) if failure.reason == Reason::NotFound => return Ok(None),
             Ok(found) if found.state() == VmState::Stopped => {
                 eprintln!(

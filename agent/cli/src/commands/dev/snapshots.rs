@@ -29,14 +29,15 @@ use guest::{
     container::{BUSYBOX, PROGRAM},
     steps::LABEL,
 };
-use proto::v1::{ExecStart, ForkRequest, ForkedVm, Reason, WaitFor, WaitVmRequest};
+use prost::Message;
+use proto::v1::{EgressPolicy, ExecStart, ForkRequest, ForkedVm, Reason, WaitFor, WaitVmRequest};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tree::{git, mirror::Listing};
 
 use super::{
     inputs::{self, Inputs, build_args},
-    session::{Dev, Renewal, UNREVIEWED},
+    session::{Dev, FORGET_HINT, Renewal, UNREVIEWED},
     starts::Starts,
 };
 use crate::{
@@ -174,12 +175,14 @@ impl Notes {
     }
 }
 
-/// Returns the id of a warm snapshot for the worktree with `files`. Builds what is missing, or what `renewal` asks for.
+/// Returns the id of a warm snapshot for the worktree with `files`. Builds what is missing, or what `renewal` asks for. Its
+/// servers have started with the build's policy, changed by `egress`.
 pub(super) async fn warm(
     dev: &Dev<'_>,
     files: &Listing,
     purpose: Purpose,
     renewal: Renewal,
+    egress: Option<&EgressPolicy>,
 ) -> Result<String, Failure> {
     let is_rebuilt = renewal == Renewal::Rebuild;
     let project = dev.project()?;
@@ -220,7 +223,8 @@ pub(super) async fn warm(
 
         // Git may ignore the file of the settings.
         let (ports, refresh) = (&project.settings.ports, &project.settings.refresh);
-        let settings = short_hash(json!([cold, refresh]).to_string().as_bytes());
+        let policy = egress.map(Message::encode_to_vec);
+        let settings = short_hash(json!([cold, refresh, policy]).to_string().as_bytes());
         let starts = Starts::of(&dev.identity, &settings);
         if purpose == Purpose::Tests {
             cache.ttl = STACK_TTL;
@@ -233,21 +237,19 @@ pub(super) async fn warm(
             }
         }
 
-        let versions = Vec::from_iter(
-            files
-                .iter()
-                .map(|(path, node)| (path, node.kind, node.mode & 0o100, node.hash)),
-        );
-        let key = json!([
-            cold,
-            purpose,
-            short_hash(&tree::encode(&versions)?),
-            ports,
-            refresh
-        ]);
+        let key = json!([cold, purpose, hash_of(files)?, ports, refresh, policy]);
         let starting = cached(cluster, cache, key, async || {
             let machine = cluster.fork(&cold, new_name()).await?;
-            start(dev, cluster, &machine, purpose, files, args.ready_timeout).await?;
+            start(
+                dev,
+                cluster,
+                &machine,
+                purpose,
+                files,
+                egress,
+                args.ready_timeout,
+            )
+            .await?;
             Ok(machine)
         });
         let warm = starting.await?;
@@ -261,6 +263,14 @@ pub(super) async fn warm(
         Ok(warm)
     })
     .await
+}
+
+/// Returns a hash of all that a machine gets of `files`.
+pub(super) fn hash_of(files: &Listing) -> Result<String, Failure> {
+    let versions = files
+        .iter()
+        .map(|(path, node)| (path, node.kind, node.mode & 0o100, node.hash));
+    Ok(short_hash(&tree::encode(&Vec::from_iter(versions))?))
 }
 
 /// Other worktrees share the build, so it must not contain what Git ignores, unless its key covers that.
@@ -385,6 +395,7 @@ async fn start(
     machine: &RunningVm<'_>,
     purpose: Purpose,
     files: &Listing,
+    egress: Option<&EgressPolicy>,
     timeout: Duration,
 ) -> Result<(), Failure> {
     let project = dev.project()?;
@@ -393,6 +404,12 @@ async fn start(
     mirror.disown_changes().await?;
     check_sent(mirror.send(files).await?)?;
     let notes = Notes::of(&mirror)?;
+
+    if project.is_compose() {
+        compose::build_images(machine).await?;
+    }
+    let restricted = machine.set_egress(egress).await;
+    restricted.map_err(|failure| failure.and(FORGET_HINT))?;
 
     let starting = async {
         if project.is_compose() {

@@ -104,7 +104,7 @@ async fn start(
     }
 
     let files = dev.worktree.list().await?;
-    let snapshot = snapshots::warm(dev, &files, Purpose::Tests, Renewal::IfStale).await?;
+    let snapshot = snapshots::warm(dev, &files, Purpose::Tests, Renewal::IfStale, None).await?;
     let vm = fork(dev, cluster, &snapshot).await?;
     Ok((snapshot, vm))
 }
