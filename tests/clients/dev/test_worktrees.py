@@ -510,6 +510,17 @@ def test_the_entry_point_of_a_new_machine_starts_with_the_users_policy(tree):
         server.shutdown()
 
 
+def test_a_policy_that_is_narrowed_during_a_replacement_stays_narrow(tree):
+    tree.sh("""sed -i 's/"--disk"/"--allow", "example.org:443", &/' forkypig.toml; echo READY sleep 3 >>Dockerfile""")
+    tree.dev("true")
+    tree.fp("vm", "egress", ".", "--egress", "public")
+    replacing = tree.start("dev", "--fresh")
+    assert any("starting the entry point" in line for line in replacing.stderr)
+    tree.fp("vm", "egress", ".", "--allow", "example.org:443")
+    replacing.communicate()
+    assert replacing.returncode == 0 and "public" not in tree.fp("vm", "egress", ".")
+
+
 def test_the_entry_point_gets_its_stop_signal(tree):
     (tree / "server.sh").write_text("trap 'echo saved >>/database; exit' INT; touch /up; while :; do sleep 1; done")
     (tree / "server.py").write_text("""import signal, time

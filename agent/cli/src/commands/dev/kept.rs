@@ -75,7 +75,7 @@ pub(super) async fn create(
     };
     let old: Option<Vm> = read(dev, REPLACED)?;
     if let Some(old) = &old {
-        request.egress = users_egress(dev, Some(old.clone()))?;
+        request.egress = users_egress(dev, Some(old))?;
         request.keep = keep_for(longer_lifetime(old).unwrap_or(LIFETIME));
         request.sleep_after_ms = old.sleep_after_ms;
         request.checkpoints = Some(old.checkpoints.unwrap_or_default());
@@ -114,10 +114,10 @@ pub(super) async fn create(
 }
 
 /// Returns the user's change to the policy of `vm`, or else to that of a VM whose replacement has failed.
-pub(super) fn users_egress(dev: &Dev<'_>, vm: Option<Vm>) -> io::Result<Option<EgressPolicy>> {
-    let vm = vm.or(read(dev, REPLACED)?);
+pub(super) fn users_egress(dev: &Dev<'_>, vm: Option<&Vm>) -> io::Result<Option<EgressPolicy>> {
+    let replaced: Option<Vm> = read(dev, REPLACED)?;
     let built: Option<EgressPolicy> = read(dev, BUILT_EGRESS)?;
-    let policy = vm.as_ref().and_then(egress);
+    let policy = vm.or(replaced.as_ref()).and_then(egress);
     Ok(policy.and_then(|policy| users_part(policy, built.as_ref())))
 }
 
@@ -154,7 +154,7 @@ fn without_rules(mut policy: EgressPolicy, other: &EgressPolicy) -> EgressPolicy
 }
 
 /// `None` for a VM without a network.
-fn egress(vm: &Vm) -> Option<EgressPolicy> {
+pub(super) fn egress(vm: &Vm) -> Option<EgressPolicy> {
     let network = vm
         .network
         .as_ref()

@@ -255,25 +255,12 @@ impl<'a> Machine<'a> {
             self.check_unused()?;
         }
 
-        let current = if is_replaced {
-            Some(self.describe().await?)
+        let cold = snapshots::cold(self.dev, files, renewal).await?;
+        let warm = if is_replaced {
+            self.replace(&cold, files, renewal).await?
         } else {
-            None
+            self.start(&cold, files, renewal, None).await?
         };
-        let egress = kept::users_egress(self.dev, current)?;
-        let warm =
-            snapshots::warm(self.dev, files, Purpose::Worktree, renewal, egress.as_ref()).await?;
-        if is_replaced {
-            // A build takes a while.
-            examine_all(&self.link).await;
-            let mirror = self.look().await?;
-            self.bring_back(mirror).await?;
-            *files = self.dev.worktree.list().await?;
-            let old = self.describe().await?;
-            self.save(&old).await?;
-            kept::remember(self.dev, &old)?;
-            self.delete().await?;
-        }
 
         self.dev.worktree.forget_returned()?;
         let replaced = kept::create(self.dev, self.reach(), &warm).await?;
@@ -287,6 +274,54 @@ impl<'a> Machine<'a> {
             kept::protect(self.reach(), old).await?;
         }
         Ok(mirror)
+    }
+
+    /// Returns a warm snapshot for the machine that follows `old`.
+    async fn start(
+        &self,
+        cold: &str,
+        files: &Listing,
+        renewal: Renewal,
+        old: Option<&Vm>,
+    ) -> Result<String, Failure> {
+        let egress = kept::users_egress(self.dev, old)?;
+        snapshots::warm(
+            self.dev,
+            cold,
+            files,
+            Purpose::Worktree,
+            renewal,
+            egress.as_ref(),
+        )
+        .await
+    }
+
+    /// Deletes the machine, once the warm snapshot for the next one is ready. Returns that snapshot.
+    async fn replace(
+        &mut self,
+        cold: &str,
+        files: &mut Listing,
+        renewal: Renewal,
+    ) -> Result<String, Failure> {
+        let mut old = self.describe().await?;
+        let warm = loop {
+            let warm = self.start(cold, files, renewal, Some(&old)).await?;
+
+            // A build and a start take a while, in which the user may have changed files or the policy.
+            examine_all(&self.link).await;
+            let mirror = self.look().await?;
+            self.bring_back(mirror).await?;
+            *files = self.dev.worktree.list().await?;
+            let earlier = std::mem::replace(&mut old, self.describe().await?);
+            if kept::egress(&old) == kept::egress(&earlier) {
+                break warm;
+            }
+        };
+
+        self.save(&old).await?;
+        kept::remember(self.dev, &old)?;
+        self.delete().await?;
+        Ok(warm)
     }
 
     async fn describe(&self) -> Result<Vm, Failure> {

@@ -175,14 +175,11 @@ impl Notes {
     }
 }
 
-/// Returns the id of a warm snapshot for the worktree with `files`. Builds what is missing, or what `renewal` asks for. Its
-/// servers have started with the build's policy, changed by `egress`.
-pub(super) async fn warm(
+/// Returns the id of the cold snapshot for the worktree with `files`. Builds what is missing, or what `renewal` asks for.
+pub(super) async fn cold(
     dev: &Dev<'_>,
     files: &Listing,
-    purpose: Purpose,
     renewal: Renewal,
-    egress: Option<&EgressPolicy>,
 ) -> Result<String, Failure> {
     let is_rebuilt = renewal == Renewal::Rebuild;
     let project = dev.project()?;
@@ -197,7 +194,7 @@ pub(super) async fn warm(
     }
 
     with_cluster(dev.context, async |cluster| {
-        let mut cache = CacheOptions {
+        let cache = CacheOptions {
             is_skipped: is_rebuilt,
             ttl: args.cache_ttl,
         };
@@ -219,8 +216,29 @@ pub(super) async fn warm(
             };
             Box::pin(build_cold(dev, cluster, &project, &args, files, notes)).await
         });
-        let cold = cold.await?;
+        cold.await
+    })
+    .await
+}
 
+/// Returns the id of a warm snapshot with `files`. Its servers have started with the policy of `cold`, changed by `egress`.
+pub(super) async fn warm(
+    dev: &Dev<'_>,
+    cold: &str,
+    files: &Listing,
+    purpose: Purpose,
+    renewal: Renewal,
+    egress: Option<&EgressPolicy>,
+) -> Result<String, Failure> {
+    let is_rebuilt = renewal == Renewal::Rebuild;
+    let project = dev.project()?;
+    let args = build_args(&project, is_rebuilt)?;
+    let mut cache = CacheOptions {
+        is_skipped: is_rebuilt,
+        ttl: args.cache_ttl,
+    };
+
+    with_cluster(dev.context, async |cluster| {
         // Git may ignore the file of the settings.
         let (ports, refresh) = (&project.settings.ports, &project.settings.refresh);
         let policy = egress.map(Message::encode_to_vec);
@@ -239,7 +257,7 @@ pub(super) async fn warm(
 
         let key = json!([cold, purpose, hash_of(files)?, ports, refresh, policy]);
         let starting = cached(cluster, cache, key, async || {
-            let machine = cluster.fork(&cold, new_name()).await?;
+            let machine = cluster.fork(cold, new_name()).await?;
             start(
                 dev,
                 cluster,
@@ -266,7 +284,7 @@ pub(super) async fn warm(
 }
 
 /// Returns a hash of all that a machine gets of `files`.
-pub(super) fn hash_of(files: &Listing) -> Result<String, Failure> {
+fn hash_of(files: &Listing) -> Result<String, Failure> {
     let versions = files
         .iter()
         .map(|(path, node)| (path, node.kind, node.mode & 0o100, node.hash));

@@ -104,7 +104,9 @@ async fn start(
     }
 
     let files = dev.worktree.list().await?;
-    let snapshot = snapshots::warm(dev, &files, Purpose::Tests, Renewal::IfStale, None).await?;
+    let cold = snapshots::cold(dev, &files, Renewal::IfStale).await?;
+    let snapshot =
+        snapshots::warm(dev, &cold, &files, Purpose::Tests, Renewal::IfStale, None).await?;
     let vm = fork(dev, cluster, &snapshot).await?;
     Ok((snapshot, vm))
 }
