@@ -79,9 +79,7 @@ class Environment(BaseEnvironment):
         try:
             inputs = await asyncio.to_thread(read, self._project(force_build))
             egress = _egress(self.network_policy)
-            # With Docker, the rules do not apply to a service with its own network, which may download at its start.
-            has_own_network = any("networks" in one or "network_mode" in one for one in inputs.services.values())
-            if egress.scope == "none" and not has_own_network:
+            if egress.scope == "none" and not any(map(_has_own_network, inputs.services.values())):
                 inputs = inputs.starting_with(egress)
             await self._trial.start(self.environment_name, inputs, egress=egress, rebuild=force_build)
         except BuildError as error:
@@ -246,6 +244,11 @@ class Environment(BaseEnvironment):
 def _from_root(path: str) -> str:
     """`docker cp` does not look at a container's working directory."""
     return posixpath.join("/", path)
+
+
+def _has_own_network(service: dict[str, Any]) -> bool:
+    """With Docker, a task's rules do not apply to such a service, so it may rely on a download at its start."""
+    return "networks" in service or service.get("network_mode") in ("bridge", "host")
 
 
 def _egress(policy: NetworkPolicy) -> Egress:
