@@ -41,8 +41,14 @@ pub async fn issue(caller: &Caller, subject: u128, purpose: Purpose) -> Result<S
             .create_token_secret(Instant::now() + RETRY_TIMEOUT)
     })
     .await?;
-    of_caller(caller, subject, purpose)
-        .ok_or_else(|| Status::unauthenticated("the API key has expired"))
+    of_caller(caller, subject, purpose).ok_or_else(|| {
+        let keys = &caller.agent.state().certificates;
+        if keys.contains_key(&caller.user.certificate) {
+            Status::unavailable("this node does not use the cluster's new CA yet: try again")
+        } else {
+            Status::unauthenticated("the API key has expired")
+        }
+    })
 }
 
 fn of_caller(caller: &Caller, subject: u128, purpose: Purpose) -> Option<String> {
