@@ -486,9 +486,32 @@ def test_rules_of_the_user_do_not_keep_a_machine_open_or_from_starting(tree):
     tree.sh("echo value | $FPAGENT secret create TOKEN")
     tree.fp("vm", "egress", ".", "--inject", "api.example.test=Authorization: {{TOKEN}}")
     tree.fp("secret", "rm", "TOKEN")
-    assert "dev --rm" in tree.sh("! $FPAGENT dev --fresh 2>&1")
-    tree.fp("dev", "--rm")
+    tree.fp("dev", "--fresh", code=1)
+    assert "vm egress ." in tree.errors and "--rm" not in tree.errors
+    tree.fp("vm", "egress", ".", "--egress", "none")
+    tree.fp("dev", "--fresh")
+
+
+def test_the_next_command_finishes_an_interrupted_replacement(tree):
+    tree.sh("""sed -i 's/"--disk"/"--egress", "all", &/' forkypig.toml""")
     tree.dev("true")
+    tree.fp("vm", "protect", ".", "--ha", "restore")
+    [old] = data("vm", "ls")["items"]
+    tree.sh("sed -i s/all/public/ forkypig.toml")
+
+    # The event comes before the fork's answer.
+    events = tree.start("events", "--follow", "--kind", "vm.created")
+    replacing = tree.start("dev", "--", "true")
+    assert any(old["name"] in line for line in events.stdout)
+    for process in replacing, events:
+        process.kill()
+        process.communicate()
+
+    tree.dev("true")
+    assert data("vm", "show", old["name"])["ha"] in ["arming", "restore"]
+    tree.sh("sed -i s/public/none/ forkypig.toml")
+    tree.dev("true")
+    assert "public" not in tree.fp("vm", "egress", ".")
 
 
 def test_the_entry_point_of_a_new_machine_starts_with_the_users_policy(tree):

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use builder::cluster::new_name;
 use client::{ask, change, failure::Failure, reach::Reach};
 use domain::WORKTREE_LABEL;
 use prost::Message;
@@ -16,16 +17,20 @@ use proto::v1::{
     OnHostLoss, ProtectVmRequest, Vm,
 };
 
-use super::{
-    session::{Dev, FORGET_HINT},
-    snapshots,
+use super::{session::Dev, snapshots};
+use crate::commands::{
+    build::with_cluster,
+    worktree_vm::{LIFETIME, ttl},
 };
-use crate::commands::worktree_vm::{LIFETIME, ttl};
 
 /// A file in the worktree's state, with the VM that is being replaced.
 const REPLACED: &str = "replaced";
 /// A file in the worktree's state, with the egress policy that its VM has got from the build. The rest is the user's.
 const BUILT_EGRESS: &str = "built-egress";
+/// A file in the worktree's state, with the request for a VM whose creation has not been finished.
+const UNFINISHED: &str = "unfinished";
+/// What to do if a setting of a deleted machine keeps the new one from starting.
+pub(super) const FORGET_HINT: &str = "`fpagent dev --rm` forgets the settings of the old machine";
 const SLEEP_AFTER: Duration = Duration::from_secs(15 * 60);
 /// How far the cluster's clock may be ahead.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(3600);
@@ -53,17 +58,15 @@ pub(super) fn keep_for(time: Duration) -> Option<Keep> {
 
 /// Lets the next machine start with the usual settings.
 pub(super) fn forget(dev: &Dev<'_>) -> io::Result<()> {
-    remove(dev, REPLACED)
+    remove(dev, REPLACED)?;
+    remove(dev, UNFINISHED)
 }
 
-/// Forks the snapshot `warm`. Returns the replaced VM, for [`protect`].
-pub(super) async fn create(
-    dev: &Dev<'_>,
-    reach: &Reach,
-    warm: &str,
-) -> Result<Option<Vm>, Failure> {
+/// Forks the snapshot `warm`. [`finish`] must follow.
+pub(super) async fn create(dev: &Dev<'_>, warm: &str) -> Result<(), Failure> {
     let name = &dev.identity.vm;
     let mut request = ForkRequest {
+        source: warm.to_owned(),
         name: name.clone(),
         keep: Some(ttl(LIFETIME)),
         sleep_after_ms: units::millis(SLEEP_AFTER),
@@ -85,24 +88,56 @@ pub(super) async fn create(
         .labels
         .insert(WORKTREE_LABEL.to_owned(), name.clone());
 
-    let of_user = request.egress.clone().unwrap_or_default();
-    let follows_build = of_user.scope() == EgressScope::Unspecified;
-    if !follows_build {
+    if !follows_build(&request) {
         remove(dev, BUILT_EGRESS)?;
         eprintln!("==> the new machine keeps your egress policy, in place of that of the build");
     }
+    write(dev, UNFINISHED, &request)?;
     let forked = snapshots::fork(dev.context, warm, request).await;
-    forked.map_err(|failure| match old {
+    forked.map(drop).map_err(|failure| match old {
         Some(_) => failure.and(FORGET_HINT),
         None => failure,
-    })?;
-    let new = ask!(reach, vms.get_vm, GetVmRequest { vm: name.clone() })?;
-    if follows_build && let Some(policy) = egress(&new) {
-        write(dev, BUILT_EGRESS, &without_rules(policy, &of_user))?;
+    })
+}
+
+fn follows_build(request: &ForkRequest) -> bool {
+    let policy = request.egress.as_ref();
+    policy.is_none_or(|policy| policy.scope() == EgressScope::Unspecified)
+}
+
+/// Does what needs the new VM, unless that has been done. `is_late` says that an earlier command has created the VM.
+pub(super) async fn finish(dev: &Dev<'_>, reach: &Reach, is_late: bool) -> Result<(), Failure> {
+    let Some(request) = read::<ForkRequest>(dev, UNFINISHED)? else {
+        return Ok(());
+    };
+    let new = ask!(
+        reach,
+        vms.get_vm,
+        GetVmRequest {
+            vm: request.name.clone()
+        }
+    )?;
+
+    if follows_build(&request) {
+        // The user may have changed the VM's policy since, and only another fork shows the one that it has inherited.
+        let inherited = if is_late {
+            let probe = with_cluster(dev.context, async |cluster| {
+                let machine = cluster.fork(&request.source, new_name()).await?;
+                cluster.describe(&machine).await
+            });
+            egress(&probe.await?)
+        } else {
+            egress(&new)
+        };
+        if let Some(policy) = inherited {
+            let of_user = request.egress.unwrap_or_default();
+            write(dev, BUILT_EGRESS, &without_rules(policy, &of_user))?;
+        }
     }
 
-    let Some(old) = old else { return Ok(None) };
+    let old: Option<Vm> = read(dev, REPLACED)?;
     forget(dev)?;
+    let Some(old) = old else { return Ok(()) };
     let lost = lost_settings(&old, &new);
     if !lost.is_empty() {
         eprintln!(
@@ -110,7 +145,7 @@ pub(super) async fn create(
             lost.join(", ")
         );
     }
-    Ok(Some(old))
+    protect(reach, old).await
 }
 
 /// Returns the user's change to the policy of `vm`, or else to that of a VM whose replacement has failed.
@@ -171,7 +206,7 @@ pub(super) fn egress(vm: &Vm) -> Option<EgressPolicy> {
 }
 
 /// Gives the new VM the protection of the `old` one.
-pub(super) async fn protect(reach: &Reach, mut old: Vm) -> Result<(), Failure> {
+async fn protect(reach: &Reach, mut old: Vm) -> Result<(), Failure> {
     if old.on_host_loss() == OnHostLoss::Arming {
         old.set_on_host_loss(OnHostLoss::Restore);
     }

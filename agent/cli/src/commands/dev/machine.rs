@@ -244,6 +244,7 @@ impl<'a> Machine<'a> {
         let inputs = inputs::of(&self.dev.project()?, files)?;
         let is_replaced = old.is_some();
         if let Some(mirror) = old {
+            kept::finish(self.dev, self.reach(), true).await?;
             match changed_input(&Notes::of(&mirror)?.inputs, &inputs) {
                 None if renewal == Renewal::IfStale => return Ok(mirror),
                 None => {}
@@ -263,16 +264,14 @@ impl<'a> Machine<'a> {
         };
 
         self.dev.worktree.forget_returned()?;
-        let replaced = kept::create(self.dev, self.reach(), &warm).await?;
+        kept::create(self.dev, &warm).await?;
         let mut mirror = self
             .look()
             .await?
             .ok_or_else(|| Failure::refused("the new machine was deleted", ""))?;
         // What the entry point has written since the snapshot's last sync is no work of this worktree.
         mirror.disown_changes().await?;
-        if let Some(old) = replaced {
-            kept::protect(self.reach(), old).await?;
-        }
+        kept::finish(self.dev, self.reach(), false).await?;
         Ok(mirror)
     }
 
@@ -285,15 +284,21 @@ impl<'a> Machine<'a> {
         old: Option<&Vm>,
     ) -> Result<String, Failure> {
         let egress = kept::users_egress(self.dev, old)?;
-        snapshots::warm(
+        let warm = snapshots::warm(
             self.dev,
             cold,
             files,
             Purpose::Worktree,
             renewal,
             egress.as_ref(),
-        )
-        .await
+        );
+        warm.await.map_err(|failure| match (&egress, old) {
+            (None, _) => failure,
+            (Some(_), Some(_)) => failure.and(
+                "the new machine starts with your policy, which `fpagent vm egress .` changes",
+            ),
+            (Some(_), None) => failure.and(kept::FORGET_HINT),
+        })
     }
 
     /// Deletes the machine, once the warm snapshot for the next one is ready. Returns that snapshot.
@@ -307,18 +312,18 @@ impl<'a> Machine<'a> {
         let warm = loop {
             let warm = self.start(cold, files, renewal, Some(&old)).await?;
 
-            // A build and a start take a while, in which the user may have changed files or the policy.
+            // Each of these steps takes a while, in which the user may have changed files or the policy.
             examine_all(&self.link).await;
             let mirror = self.look().await?;
             self.bring_back(mirror).await?;
             *files = self.dev.worktree.list().await?;
+            self.save(&self.describe().await?).await?;
             let earlier = std::mem::replace(&mut old, self.describe().await?);
             if kept::egress(&old) == kept::egress(&earlier) {
                 break warm;
             }
         };
 
-        self.save(&old).await?;
         kept::remember(self.dev, &old)?;
         self.delete().await?;
         Ok(warm)

@@ -10,8 +10,6 @@ use crate::{
 
 /// A file in the worktree's state, with the path of a build file that has come from the machine.
 pub(super) const UNREVIEWED: &str = "unreviewed";
-/// What to do if a setting of the old machine keeps a new one from starting.
-pub(super) const FORGET_HINT: &str = "`fpagent dev --rm` forgets the settings of the old machine";
 
 /// When the machine is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

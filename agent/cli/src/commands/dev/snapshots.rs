@@ -37,7 +37,7 @@ use tree::{git, mirror::Listing};
 
 use super::{
     inputs::{self, Inputs, build_args},
-    session::{Dev, FORGET_HINT, Renewal, UNREVIEWED},
+    session::{Dev, Renewal, UNREVIEWED},
     starts::Starts,
 };
 use crate::{
@@ -426,8 +426,7 @@ async fn start(
     if project.is_compose() {
         compose::build_images(machine).await?;
     }
-    let restricted = machine.set_egress(egress).await;
-    restricted.map_err(|failure| failure.and(FORGET_HINT))?;
+    machine.set_egress(egress).await?;
 
     let starting = async {
         if project.is_compose() {
