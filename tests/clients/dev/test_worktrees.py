@@ -4,6 +4,7 @@ import re
 import shlex
 import signal
 import threading
+import time
 from http.server import HTTPServer, SimpleHTTPRequestHandler
 
 import httpx
@@ -492,26 +493,44 @@ def test_rules_of_the_user_do_not_keep_a_machine_open_or_from_starting(tree):
     tree.fp("dev", "--fresh")
 
 
-def test_the_next_command_finishes_an_interrupted_replacement(tree):
+def test_the_next_command_finishes_an_interrupted_replacement(tree, tmp_path):
     tree.sh("""sed -i 's/"--disk"/"--egress", "all", &/' forkypig.toml""")
     tree.dev("true")
     tree.fp("vm", "protect", ".", "--ha", "restore")
     [old] = data("vm", "ls")["items"]
     tree.sh("sed -i s/all/public/ forkypig.toml")
 
-    # The event comes before the fork's answer.
-    events = tree.start("events", "--follow", "--kind", "vm.created")
+    # From just before its fork, the command runs in short turns, so that it is killed before it has finished.
+    def has_forked():
+        replacing.send_signal(signal.SIGCONT)
+        time.sleep(0.005)
+        replacing.send_signal(signal.SIGSTOP)
+        assert replacing.poll() is None, replacing.communicate()
+        return any(vm["name"] == old["name"] and vm["id"] != old["id"] for vm in data("vm", "ls")["items"])
+
     replacing = tree.start("dev", "--", "true")
-    assert any(old["name"] in line for line in events.stdout)
-    for process in replacing, events:
-        process.kill()
-        process.communicate()
+    while not any(tmp_path.rglob("unfinished")):
+        assert replacing.poll() is None, replacing.communicate()
+        time.sleep(0.001)
+    until(has_forked)
+    replacing.kill()
+    replacing.communicate()
 
     tree.dev("true")
     assert data("vm", "show", old["name"])["ha"] in ["arming", "restore"]
     tree.sh("sed -i s/public/none/ forkypig.toml")
     tree.dev("true")
     assert "public" not in tree.fp("vm", "egress", ".")
+
+
+def test_a_command_that_starts_during_a_replacement_is_not_killed(tree):
+    tree.sh("echo READY sleep 3 >>Dockerfile")
+    tree.dev("true")
+    replacing = tree.start("dev", "--rebuild")
+    assert any("starting the entry point" in line for line in replacing.stderr)
+    running = tree.start("exec", ".", "-i", "--", "sh", "-c", "read line; echo $line")
+    assert "another command is running" in replacing.communicate()[1]
+    assert running.communicate("alive\n")[0] == "alive\n"
 
 
 def test_the_entry_point_of_a_new_machine_starts_with_the_users_policy(tree):
@@ -521,6 +540,7 @@ def test_the_entry_point_of_a_new_machine_starts_with_the_users_policy(tree):
         tree.sh(f"""sed -i 's/"--disk"/"--allow", "{address}", &/' forkypig.toml; sed -i /^CMD/d Dockerfile""")
         with (tree / "Dockerfile").open("a") as file:
             file.write(f"CMD wget -q -O /page http://{address}/; echo $? >/status; sleep 600\nREADY test -s /status\n")
+        tree.commit()
         assert tree.dev("cat /status") == "0\n"
 
         tree.fp("vm", "egress", ".", "--egress", "none")
@@ -528,7 +548,6 @@ def test_the_entry_point_of_a_new_machine_starts_with_the_users_policy(tree):
         assert tree.dev("cat /status") == "1\n"
 
         # Another worktree gets no start that had this policy.
-        tree.commit()
         assert tree.add("other").dev("cat /status") == "0\n"
         server.shutdown()
 

@@ -5,6 +5,8 @@
 
 use std::{
     fs, io,
+    path::{Path, PathBuf},
+    process,
     time::{Duration, SystemTime},
 };
 
@@ -27,7 +29,7 @@ use crate::commands::{
 const REPLACED: &str = "replaced";
 /// A file in the worktree's state, with the egress policy that its VM has got from the build. The rest is the user's.
 const BUILT_EGRESS: &str = "built-egress";
-/// A file in the worktree's state, with the request for a VM whose creation has not been finished.
+/// A file in the worktree's state, which exists until [`finish`] has run for a new VM. It has that VM's [`BUILT_EGRESS`].
 const UNFINISHED: &str = "unfinished";
 /// What to do if a setting of a deleted machine keeps the new one from starting.
 pub(super) const FORGET_HINT: &str = "`fpagent dev --rm` forgets the settings of the old machine";
@@ -37,7 +39,7 @@ const CLOCK_TOLERANCE: Duration = Duration::from_secs(3600);
 
 /// Must be called before `old` is deleted.
 pub(super) fn remember(dev: &Dev<'_>, old: &Vm) -> io::Result<()> {
-    write(dev, REPLACED, old)
+    write(&file(dev, REPLACED), old)
 }
 
 /// How long the user has asked to keep a VM, if that is longer than usual. [`Duration::MAX`] is for ever.
@@ -58,15 +60,14 @@ pub(super) fn keep_for(time: Duration) -> Option<Keep> {
 
 /// Lets the next machine start with the usual settings.
 pub(super) fn forget(dev: &Dev<'_>) -> io::Result<()> {
-    remove(dev, REPLACED)?;
-    remove(dev, UNFINISHED)
+    remove(&file(dev, REPLACED))?;
+    remove(&file(dev, UNFINISHED))
 }
 
-/// Forks the snapshot `warm`. [`finish`] must follow.
-pub(super) async fn create(dev: &Dev<'_>, warm: &str) -> Result<(), Failure> {
+/// Forks the snapshot `warm`, which comes from `cold`. [`finish`] must follow.
+pub(super) async fn create(dev: &Dev<'_>, cold: &str, warm: &str) -> Result<(), Failure> {
     let name = &dev.identity.vm;
     let mut request = ForkRequest {
-        source: warm.to_owned(),
         name: name.clone(),
         keep: Some(ttl(LIFETIME)),
         sleep_after_ms: units::millis(SLEEP_AFTER),
@@ -76,7 +77,7 @@ pub(super) async fn create(dev: &Dev<'_>, warm: &str) -> Result<(), Failure> {
         }),
         ..ForkRequest::default()
     };
-    let old: Option<Vm> = read(dev, REPLACED)?;
+    let old: Option<Vm> = read(&file(dev, REPLACED))?;
     if let Some(old) = &old {
         request.egress = users_egress(dev, Some(old))?;
         request.keep = keep_for(longer_lifetime(old).unwrap_or(LIFETIME));
@@ -88,11 +89,15 @@ pub(super) async fn create(dev: &Dev<'_>, warm: &str) -> Result<(), Failure> {
         .labels
         .insert(WORKTREE_LABEL.to_owned(), name.clone());
 
-    if !follows_build(&request) {
-        remove(dev, BUILT_EGRESS)?;
+    let of_user = request.egress.clone().unwrap_or_default();
+    let built = if of_user.scope() == EgressScope::Unspecified {
+        without_rules(egress_of_build(dev, cold).await?, &of_user)
+    } else {
         eprintln!("==> the new machine keeps your egress policy, in place of that of the build");
-    }
-    write(dev, UNFINISHED, &request)?;
+        EgressPolicy::default()
+    };
+    write(&file(dev, UNFINISHED), &built)?;
+
     let forked = snapshots::fork(dev.context, warm, request).await;
     forked.map(drop).map_err(|failure| match old {
         Some(_) => failure.and(FORGET_HINT),
@@ -100,44 +105,40 @@ pub(super) async fn create(dev: &Dev<'_>, warm: &str) -> Result<(), Failure> {
     })
 }
 
-fn follows_build(request: &ForkRequest) -> bool {
-    let policy = request.egress.as_ref();
-    policy.is_none_or(|policy| policy.scope() == EgressScope::Unspecified)
+/// Only a fork shows a snapshot's policy. The worktree's machine cannot tell, because the user may change its policy at once.
+async fn egress_of_build(dev: &Dev<'_>, cold: &str) -> Result<EgressPolicy, Failure> {
+    let cache = dev.identity.shared_state.join(format!("egress-{cold}"));
+    if let Some(policy) = read(&cache)? {
+        return Ok(policy);
+    }
+
+    let probe = with_cluster(dev.context, async |cluster| {
+        let machine = cluster.fork(cold, new_name()).await?;
+        let vm = cluster.describe(&machine).await?;
+        cluster.remove(machine).await.map(|()| vm)
+    });
+    let policy = egress(&probe.await?).unwrap_or_default();
+    write(&cache, &policy)?;
+    Ok(policy)
 }
 
-/// Does what needs the new VM, unless that has been done. `is_late` says that an earlier command has created the VM.
-pub(super) async fn finish(dev: &Dev<'_>, reach: &Reach, is_late: bool) -> Result<(), Failure> {
-    let Some(request) = read::<ForkRequest>(dev, UNFINISHED)? else {
+/// Does what needs the new VM, unless that has been done. The command that has created it may have been interrupted.
+pub(super) async fn finish(dev: &Dev<'_>, reach: &Reach) -> Result<(), Failure> {
+    let Some(built) = read::<EgressPolicy>(&file(dev, UNFINISHED))? else {
         return Ok(());
     };
+    write(&file(dev, BUILT_EGRESS), &built)?;
+    let Some(old) = read::<Vm>(&file(dev, REPLACED))? else {
+        return Ok(forget(dev)?);
+    };
+
     let new = ask!(
         reach,
         vms.get_vm,
         GetVmRequest {
-            vm: request.name.clone()
+            vm: old.name.clone()
         }
     )?;
-
-    if follows_build(&request) {
-        // The user may have changed the VM's policy since, and only another fork shows the one that it has inherited.
-        let inherited = if is_late {
-            let probe = with_cluster(dev.context, async |cluster| {
-                let machine = cluster.fork(&request.source, new_name()).await?;
-                cluster.describe(&machine).await
-            });
-            egress(&probe.await?)
-        } else {
-            egress(&new)
-        };
-        if let Some(policy) = inherited {
-            let of_user = request.egress.unwrap_or_default();
-            write(dev, BUILT_EGRESS, &without_rules(policy, &of_user))?;
-        }
-    }
-
-    let old: Option<Vm> = read(dev, REPLACED)?;
-    forget(dev)?;
-    let Some(old) = old else { return Ok(()) };
     let lost = lost_settings(&old, &new);
     if !lost.is_empty() {
         eprintln!(
@@ -145,13 +146,16 @@ pub(super) async fn finish(dev: &Dev<'_>, reach: &Reach, is_late: bool) -> Resul
             lost.join(", ")
         );
     }
-    protect(reach, old).await
+    // A failure is reported once, and must not block all later commands.
+    let protected = protect(reach, old).await;
+    forget(dev)?;
+    protected
 }
 
 /// Returns the user's change to the policy of `vm`, or else to that of a VM whose replacement has failed.
 pub(super) fn users_egress(dev: &Dev<'_>, vm: Option<&Vm>) -> io::Result<Option<EgressPolicy>> {
-    let replaced: Option<Vm> = read(dev, REPLACED)?;
-    let built: Option<EgressPolicy> = read(dev, BUILT_EGRESS)?;
+    let replaced: Option<Vm> = read(&file(dev, REPLACED))?;
+    let built: Option<EgressPolicy> = read(&file(dev, BUILT_EGRESS))?;
     let policy = vm.or(replaced.as_ref()).and_then(egress);
     Ok(policy.and_then(|policy| users_part(policy, built.as_ref())))
 }
@@ -250,22 +254,26 @@ fn lost_settings(old: &Vm, new: &Vm) -> Vec<&'static str> {
         .collect()
 }
 
-fn read<T: Message + Default>(dev: &Dev<'_>, name: &str) -> io::Result<Option<T>> {
-    match fs::read(dev.worktree.state.join(name)) {
+fn file(dev: &Dev<'_>, name: &str) -> PathBuf {
+    dev.worktree.state.join(name)
+}
+
+fn read<T: Message + Default>(path: &Path) -> io::Result<Option<T>> {
+    match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         bytes => Ok(Some(T::decode(&*bytes?).map_err(io::Error::other)?)),
     }
 }
 
-fn write(dev: &Dev<'_>, name: &str, value: &impl Message) -> io::Result<()> {
-    let path = dev.worktree.state.join(name);
-    let new = path.with_extension("new");
+/// Several worktrees may write the same file at once.
+fn write(path: &Path, value: &impl Message) -> io::Result<()> {
+    let new = path.with_extension(process::id().to_string());
     fs::write(&new, value.encode_to_vec())?;
     fs::rename(new, path)
 }
 
-fn remove(dev: &Dev<'_>, name: &str) -> io::Result<()> {
-    match fs::remove_file(dev.worktree.state.join(name)) {
+fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }

@@ -244,7 +244,7 @@ impl<'a> Machine<'a> {
         let inputs = inputs::of(&self.dev.project()?, files)?;
         let is_replaced = old.is_some();
         if let Some(mirror) = old {
-            kept::finish(self.dev, self.reach(), true).await?;
+            kept::finish(self.dev, self.reach()).await?;
             match changed_input(&Notes::of(&mirror)?.inputs, &inputs) {
                 None if renewal == Renewal::IfStale => return Ok(mirror),
                 None => {}
@@ -264,14 +264,14 @@ impl<'a> Machine<'a> {
         };
 
         self.dev.worktree.forget_returned()?;
-        kept::create(self.dev, &warm).await?;
+        kept::create(self.dev, &cold, &warm).await?;
         let mut mirror = self
             .look()
             .await?
             .ok_or_else(|| Failure::refused("the new machine was deleted", ""))?;
         // What the entry point has written since the snapshot's last sync is no work of this worktree.
         mirror.disown_changes().await?;
-        kept::finish(self.dev, self.reach(), false).await?;
+        kept::finish(self.dev, self.reach()).await?;
         Ok(mirror)
     }
 
@@ -309,10 +309,11 @@ impl<'a> Machine<'a> {
         renewal: Renewal,
     ) -> Result<String, Failure> {
         let mut old = self.describe().await?;
-        let warm = loop {
+        let (warm, _no_commands) = loop {
             let warm = self.start(cold, files, renewal, Some(&old)).await?;
 
-            // Each of these steps takes a while, in which the user may have changed files or the policy.
+            // Each of these steps takes a while, in which the user may have started a command, or changed files or the policy.
+            let no_commands = self.exclude_commands()?;
             examine_all(&self.link).await;
             let mirror = self.look().await?;
             self.bring_back(mirror).await?;
@@ -320,7 +321,7 @@ impl<'a> Machine<'a> {
             self.save(&self.describe().await?).await?;
             let earlier = std::mem::replace(&mut old, self.describe().await?);
             if kept::egress(&old) == kept::egress(&earlier) {
-                break warm;
+                break (warm, no_commands);
             }
         };
 
@@ -482,14 +483,18 @@ impl<'a> Machine<'a> {
     }
 
     fn check_unused(&self) -> Result<(), Failure> {
-        match self.commands.try_lock() {
+        self.exclude_commands().map(drop)
+    }
+
+    /// Fails if a command is running. New ones wait until the file is closed.
+    fn exclude_commands(&self) -> Result<File, Failure> {
+        let file = File::create(self.dev.worktree.state.join(COMMANDS))?;
+        match file.try_lock() {
             Err(TryLockError::WouldBlock) => Err(Failure::refused(
                 "another command is running in the machine",
                 "end it first",
             )),
-            locked => Ok(locked
-                .map_err(std::io::Error::from)
-                .and_then(|()| self.commands.unlock())?),
+            locked => Ok(locked.map(|()| file).map_err(std::io::Error::from)?),
         }
     }
 
