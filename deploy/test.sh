@@ -354,6 +354,8 @@ fi
 [ $# != 0 ] || set -- -E "($selected) and not ($excluded)"
 # By default, the runner's count is the last line.
 is_complete || say_skipped
+results=target/nextest/$size/junit.xml
+rm -f "$results"
 [ -z "$selected" ] || run "running the tests" "$@" || failed=1
 if is_complete; then say_skipped; fi
 # The output of these steps is far above, and CI may show only the end of a log.
@@ -361,4 +363,6 @@ for name in "${failed_steps[@]}"; do
     say "failed: $name; the output ended with:"
     tail -n 30 "$work/$name.log"
 done
+# The same holds for the name of a failed test, because its output follows it.
+[ ! -e "$results" ] || awk -F '"' '/^ *<testcase / { name = $2 } /^ *<(failure|error) / { print "error: failed test " name }' "$results"
 exit $failed
