@@ -5,6 +5,7 @@ import shlex
 import signal
 import threading
 import time
+from contextlib import contextmanager
 from http.server import HTTPServer, SimpleHTTPRequestHandler
 
 import httpx
@@ -523,12 +524,24 @@ def test_the_next_command_finishes_an_interrupted_replacement(tree, tmp_path):
     assert "public" not in tree.fp("vm", "egress", ".")
 
 
+@contextmanager
+def halted_replacement(tree, option):
+    """Halts `dev` while the new machine's entry point starts. The Dockerfile's READY must take a moment."""
+    replacing = tree.start("dev", option)
+    assert any("starting the entry point" in line for line in replacing.stderr)
+    replacing.send_signal(signal.SIGSTOP)
+    try:
+        yield replacing
+    finally:
+        replacing.send_signal(signal.SIGCONT)
+
+
 def test_a_command_that_starts_during_a_replacement_is_not_killed(tree):
     tree.sh("echo READY sleep 3 >>Dockerfile")
     tree.dev("true")
-    replacing = tree.start("dev", "--rebuild")
-    assert any("starting the entry point" in line for line in replacing.stderr)
-    running = tree.start("exec", ".", "-i", "--", "sh", "-c", "read line; echo $line")
+    with halted_replacement(tree, "--rebuild") as replacing:
+        running = tree.start("exec", ".", "-i", "--", "sh", "-c", "echo started; read line; echo $line")
+        assert running.stdout.readline() == "started\n", running.communicate()
     assert "another command is running" in replacing.communicate()[1]
     assert running.communicate("alive\n")[0] == "alive\n"
 
@@ -556,9 +569,8 @@ def test_a_policy_that_is_narrowed_during_a_replacement_stays_narrow(tree):
     tree.sh("""sed -i 's/"--disk"/"--allow", "example.org:443", &/' forkypig.toml; echo READY sleep 3 >>Dockerfile""")
     tree.dev("true")
     tree.fp("vm", "egress", ".", "--egress", "public")
-    replacing = tree.start("dev", "--fresh")
-    assert any("starting the entry point" in line for line in replacing.stderr)
-    tree.fp("vm", "egress", ".", "--allow", "example.org:443")
+    with halted_replacement(tree, "--fresh") as replacing:
+        tree.fp("vm", "egress", ".", "--allow", "example.org:443")
     replacing.communicate()
     assert replacing.returncode == 0 and "public" not in tree.fp("vm", "egress", ".")
 

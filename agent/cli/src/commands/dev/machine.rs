@@ -47,7 +47,7 @@ use crate::{
 const REPLACED_FOR: Duration = Duration::from_secs(24 * 3600);
 /// How long to wait for [`is_clean_after`] when a command has ended. It has no answer if the command was aborted.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
-/// How often a sync begins again because a file has changed under it.
+/// How often a sync or a replacement begins again because a file or the policy has changed under it.
 const ATTEMPTS: usize = 4;
 
 pub(super) struct Machine<'a> {
@@ -309,11 +309,11 @@ impl<'a> Machine<'a> {
         renewal: Renewal,
     ) -> Result<String, Failure> {
         let mut old = self.describe().await?;
-        let (warm, _no_commands) = loop {
+        for _ in 0..ATTEMPTS {
             let warm = self.start(cold, files, renewal, Some(&old)).await?;
 
             // Each of these steps takes a while, in which the user may have started a command, or changed files or the policy.
-            let no_commands = self.exclude_commands()?;
+            let _no_commands = self.exclude_commands()?;
             examine_all(&self.link).await;
             let mirror = self.look().await?;
             self.bring_back(mirror).await?;
@@ -321,13 +321,15 @@ impl<'a> Machine<'a> {
             self.save(&self.describe().await?).await?;
             let earlier = std::mem::replace(&mut old, self.describe().await?);
             if kept::egress(&old) == kept::egress(&earlier) {
-                break (warm, no_commands);
+                kept::remember(self.dev, &old)?;
+                self.delete().await?;
+                return Ok(warm);
             }
-        };
-
-        kept::remember(self.dev, &old)?;
-        self.delete().await?;
-        Ok(warm)
+        }
+        Err(Failure::refused(
+            "the machine was not replaced, because its egress policy keeps changing",
+            "try again when the policy is final",
+        ))
     }
 
     async fn describe(&self) -> Result<Vm, Failure> {
