@@ -24,15 +24,24 @@ fn with_debian() -> anyhow::Result<Gateways> {
     Ok(gateways)
 }
 
-#[test]
-fn the_python_client_of_e2b_uses_a_sandbox() -> anyhow::Result<()> {
-    let gateways = Gateways::start(1, &[])?;
+/// Starts a cluster with the container image `small`.
+fn with_small(nodes: usize) -> anyhow::Result<Gateways> {
+    let gateways = Gateways::start(nodes, &[])?;
     let cluster = &gateways.cluster;
     let config = serde_json::json!({"Cmd": ["busybox", "sleep", "inf"], "User": "web"});
     containers::save(cluster.folder(), "small.tar", "amd64", &config)?;
     containers::image(cluster, "import small docker-archive:small.tar")?.success()?;
+    Ok(gateways)
+}
 
-    gateways.pytest(&["test_one_sandbox.py"])
+#[test]
+fn the_python_client_of_e2b_uses_a_sandbox() -> anyhow::Result<()> {
+    with_small(1)?.pytest(&["test_one_sandbox.py"])
+}
+
+#[test]
+fn sandboxes_stay_reachable_while_the_authority_is_replaced() -> anyhow::Result<()> {
+    with_small(2)?.pytest(&["test_new_authority.py"])
 }
 
 #[test]
