@@ -252,7 +252,7 @@ fn without_a_quorum_changes_are_refused() -> anyhow::Result<()> {
     let mut cluster = Cluster::with_minimal(3)?;
     cluster.node_mut(2).kill()?;
     cluster.node_mut(3).kill()?;
-    let create = ["vm", "create", "v", "--image", "minimal"];
+    let create = ["vm", "create", "v", "--image=minimal", "--timeout", "10s"];
     let answer = cluster.node(1).fp(&create)?;
     assert_eq!(answer.code, 3, "{answer:?}");
     assert!(answer.err.contains("fpagent status"), "{}", answer.err);
