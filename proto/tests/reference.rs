@@ -234,9 +234,8 @@ fn the_reference_of_the_api_is_up_to_date() {
     if env::var_os("FP_WRITE_DOCS").is_some() {
         fs::write(&file, &page.text).unwrap();
     }
-    assert_eq!(
-        fs::read_to_string(&file).unwrap_or_default(),
-        page.text,
+    assert!(
+        fs::read_to_string(&file).unwrap_or_default() == page.text,
         "docs/api.md is out of date: run FP_WRITE_DOCS=1 cargo test -p fp-proto --test reference"
     );
 }
