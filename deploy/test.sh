@@ -363,6 +363,6 @@ for name in "${failed_steps[@]}"; do
     say "failed: $name; the output ended with:"
     tail -n 30 "$work/$name.log"
 done
-# The same holds for the name of a failed test, because its output follows it.
+# The runner prints a failed test's output after its name, so the end of a log would lack that name.
 [ ! -e "$results" ] || awk -F '"' '/^ *<testcase / { name = $2 } /^ *<(failure|error) / { print "error: failed test " name }' "$results"
 exit $failed

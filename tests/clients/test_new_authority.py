@@ -31,6 +31,7 @@ def test_the_token_of_a_sandbox_works_as_long_as_its_api_key():
 
         fp("authority", "finish", "--yes")
         assert new.files.read("note") == "kept"
+        # The gateway's node may need a moment to learn that the old key has ended.
         with pytest.raises(AuthenticationException):
             until(lambda: not old.files.exists("note"))
         old = new
