@@ -6,7 +6,7 @@ use anyhow::Context as _;
 
 use crate::{
     cluster::{Cluster, free_port},
-    fpagent, repository,
+    containers, fpagent, repository,
 };
 
 /// A cluster whose nodes all run a gateway.
@@ -21,6 +21,15 @@ impl Gateways {
     /// Starts a cluster. `options` are further options of its agents.
     pub fn start(nodes: usize, options: &[&str]) -> anyhow::Result<Self> {
         Self::of(Cluster::start(nodes)?, options)
+    }
+
+    /// Starts a cluster with the container image `small`, whose programs run as `user`: `root` or `web`.
+    pub fn with_small_image(nodes: usize, user: &str) -> anyhow::Result<Self> {
+        let gateways = Self::start(nodes, &[])?;
+        let config = serde_json::json!({"Cmd": ["busybox", "sleep", "inf"], "User": user});
+        containers::save(gateways.cluster.folder(), "small.tar", "amd64", &config)?;
+        containers::image(&gateways.cluster, "import small docker-archive:small.tar")?.success()?;
+        Ok(gateways)
     }
 
     /// Restarts the agents of a cluster with gateways.

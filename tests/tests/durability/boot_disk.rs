@@ -6,7 +6,6 @@ use anyhow::{Context as _, ensure};
 use harness::{
     buckets::{self, TestBucket},
     cluster::Cluster,
-    containers,
     fpagent::with_failpoints,
     gateway::Gateways,
     guests::{boot, shell},
@@ -271,7 +270,7 @@ fn the_next_agent_completes_a_boot() -> anyhow::Result<()> {
 
 #[test]
 fn the_clients_for_e2b_and_python_boot_disks() -> anyhow::Result<()> {
-    let mut gateways = with_small_image(1)?;
+    let mut gateways = Gateways::with_small_image(1, "root")?;
 
     gateways.pytest(&["test_boot_disk.py", "-k", "before"])?;
 
@@ -285,18 +284,10 @@ fn the_clients_for_e2b_and_python_boot_disks() -> anyhow::Result<()> {
 
 #[test]
 fn sandboxes_that_paused_without_memory_outlive_their_host() -> anyhow::Result<()> {
-    let mut gateways = with_small_image(3)?;
+    let mut gateways = Gateways::with_small_image(3, "root")?;
     gateways.cluster.wait_all_voters()?;
     gateways.pytest(&["test_disk_pause.py::test_pause_on_node2"])?;
 
     gateways.cluster.node_mut(2).kill()?;
     gateways.pytest(&["test_disk_pause.py::test_connect_without_node2"])
-}
-
-fn with_small_image(nodes: usize) -> anyhow::Result<Gateways> {
-    let gateways = Gateways::start(nodes, &[])?;
-    let config = json!({"Cmd": ["busybox", "sleep", "inf"]});
-    containers::save(gateways.cluster.folder(), "small.tar", "amd64", &config)?;
-    containers::image(&gateways.cluster, "import small docker-archive:small.tar")?.success()?;
-    Ok(gateways)
 }

@@ -9,11 +9,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::TIMEOUT,
-    containers::{self, Registry},
-    gateway::Gateways,
-    guests::amount,
-    image::Image,
+    cluster::TIMEOUT, containers::Registry, gateway::Gateways, guests::amount, image::Image,
     wait_for,
 };
 
@@ -24,24 +20,14 @@ fn with_debian() -> anyhow::Result<Gateways> {
     Ok(gateways)
 }
 
-/// Starts a cluster with the container image `small`.
-fn with_small(nodes: usize) -> anyhow::Result<Gateways> {
-    let gateways = Gateways::start(nodes, &[])?;
-    let cluster = &gateways.cluster;
-    let config = serde_json::json!({"Cmd": ["busybox", "sleep", "inf"], "User": "web"});
-    containers::save(cluster.folder(), "small.tar", "amd64", &config)?;
-    containers::image(cluster, "import small docker-archive:small.tar")?.success()?;
-    Ok(gateways)
-}
-
 #[test]
 fn the_python_client_of_e2b_uses_a_sandbox() -> anyhow::Result<()> {
-    with_small(1)?.pytest(&["test_one_sandbox.py"])
+    Gateways::with_small_image(1, "web")?.pytest(&["test_one_sandbox.py"])
 }
 
 #[test]
 fn sandboxes_stay_reachable_while_the_authority_is_replaced() -> anyhow::Result<()> {
-    with_small(2)?.pytest(&["test_new_authority.py"])
+    Gateways::with_small_image(2, "web")?.pytest(&["test_new_authority.py"])
 }
 
 #[test]
@@ -117,10 +103,7 @@ fn no_call_for_sandboxes_fails_when_the_leader_is_killed() -> anyhow::Result<()>
 
 #[test]
 fn streams_outlive_restarts_of_agents_and_a_move() -> anyhow::Result<()> {
-    let mut gateways = Gateways::start(3, &[])?;
-    let config = serde_json::json!({"Cmd": ["busybox", "sleep", "inf"]});
-    containers::save(gateways.cluster.folder(), "small.tar", "amd64", &config)?;
-    containers::image(&gateways.cluster, "import small docker-archive:small.tar")?.success()?;
+    let mut gateways = Gateways::with_small_image(3, "root")?;
 
     let mut client = gateways
         .python(&["interrupted.py"])
