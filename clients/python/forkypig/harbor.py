@@ -248,7 +248,8 @@ def _from_root(path: str) -> str:
 
 def _has_own_network(service: dict[str, Any]) -> bool:
     """With Docker, a task's rules do not apply to such a service, so it may rely on a download at its start."""
-    return "networks" in service or service.get("network_mode") in ("bridge", "host")
+    is_connected = any(str(network.get("internal")).lower() != "true" for network in service["networks"].values())
+    return is_connected or service.get("network_mode") in ("bridge", "host")
 
 
 def _egress(policy: NetworkPolicy) -> Egress:

@@ -254,3 +254,24 @@ def test_inspect_takes_its_default_and_its_limits_from_all_files(tmp_path: Path,
     enter(tmp_path, {"FORKYPIG_READY_SECONDS": "5000", "FORKYPIG_DISK_MIB": "30000"}, monkeypatch)
     project = inspect._inputs(file, {}).project
     assert (project.ready_timeout, project.disk_mib) == (5000, 30000)
+
+
+@pytest.mark.parametrize(("networks", "added", "is_open"), [
+    (["inner"], {}, False),
+    ({"inner": {"aliases": ["db"]}}, {}, False),
+    (["inner", "outer"], {}, True),
+    (["outer"], {"inner": None}, True),
+    (["default"], {}, True),
+])
+def test_a_service_on_internal_networks_does_not_lift_the_rules_of_a_harbor_task(
+    networks: object, added: object, is_open: bool, tmp_path: Path,
+) -> None:
+    write(tmp_path, {
+        "compose.yaml": json.dumps({
+            "services": {"main": {"image": "small", "networks": networks}},
+            "networks": {"inner": {"internal": True}, "outer": None},
+        }),
+        "compose.override.yaml": json.dumps({"services": {"main": {"networks": added}}}),
+    })
+    services = _projects.read(_projects.Compose(tmp_path)).services
+    assert harbor._has_own_network(services["main"]) == is_open

@@ -22,7 +22,7 @@ _LOCAL_FIRST = ("missing", "if_not_present", "never", "build")
 
 
 def add_project(sources: Sources, shell: Shell, names: Sequence[str], profiles: Sequence[str]) -> dict[str, Service]:
-    """Returns the enabled services."""
+    """Returns the enabled services. The `networks` of each map names to the networks' definitions."""
     loader = Loader(shell, sources)
     scope: Scope = {}
     files = [Path(name) for name in names] or loader.find_files(scope)
@@ -40,6 +40,7 @@ def add_project(sources: Sources, shell: Shell, names: Sequence[str], profiles: 
         if not service.get("profiles") or enabled & {"*", *texts(service["profiles"])}
     }
     for service in services.values():
+        service["networks"] = {name: section(model, "networks", name) for name in service["networks"]}
         _add_variables(loader, model, service, scope)
         _add_files(sources, model, service, base)
         if "build" in service:

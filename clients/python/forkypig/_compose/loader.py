@@ -68,7 +68,7 @@ class Loader:
             own = {"services": {
                 name: self._service(document, name, base, scope) for name in section(document, "services")
             }}
-            for kind in "configs", "secrets", "volumes":
+            for kind in "configs", "networks", "secrets", "volumes":
                 own[kind] = {name: self._resource(section(one), base) for name, one in section(document, kind).items()}
             model = merge(model, own)
 
@@ -111,7 +111,8 @@ class Loader:
 
     def _normalized(self, service: dict[str, Any], base: Path) -> dict[str, Any]:
         """Gives each setting one form, and resolves its paths. `volumes` becomes a mapping from each target."""
-        service["environment"] = to_mapping(service.get("environment"))
+        for key in "environment", "networks":
+            service[key] = to_mapping(service.get(key))
         service["volumes"] = dict(self._mount(mount, base) for mount in items(service.get("volumes")))
         for key in "env_file", "label_file":
             service[key] = [self._path(field(file, "path"), base) for file in items(service.get(key))]
