@@ -28,7 +28,7 @@ pub async fn freeze_disk(
     let Some(top) = layers.first() else {
         return Ok(Some(layers));
     };
-    uefi::append_to_layer(&dir, engine.layout.layer(top)).await?;
+    uefi::append_stored(&dir, engine.layout.layer(top)).await?;
 
     engine.overlays.prepare(disk_bytes).await?;
     engine.overlays.create(next, disk_bytes, record.user)?;

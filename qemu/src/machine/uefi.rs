@@ -4,9 +4,9 @@
 //! another VM or another node in one of two ways:
 //!
 //! - The flash memory is a RAM block, so every stream has it. After a load, [`save_loaded`] copies it to the file.
-//! - A disk that is frozen without a process has no stream. [`append_to_layer`] puts the variables behind the last cluster
-//!   of its top layer, where QEMU ignores them. They are then sent, synced and deleted with that layer, and [`prepare`]
-//!   finds them at the next boot.
+//! - A disk can also boot without a stream. So whenever a disk is frozen, the variables are put behind the last cluster of
+//!   its top layer, where QEMU ignores them. They are then sent, synced and deleted with that layer, and [`prepare`] finds
+//!   them at the next boot.
 
 use std::{
     fs::{self, File},
@@ -25,6 +25,7 @@ use crate::{
     hardware::UEFI_DEFAULTS,
     layout::{Layout, UEFI_VARIABLES, VmDir, write_whole},
     memory::MainMemory,
+    stream::Block,
 };
 
 /// The size of the variables in every build of OVMF for 4 MiB of flash memory.
@@ -76,18 +77,25 @@ pub(super) fn save_loaded(dir: &VmDir, memory: &MainMemory) -> Result<(), Machin
     saved.map_err(system("cannot save UEFI's variables"))
 }
 
-/// Appends the VM's variables, if it has any, to a layer that no process has open.
-pub(super) async fn append_to_layer(dir: &VmDir, layer: PathBuf) -> Result<(), MachineError> {
+/// Appends the variables of a VM without a process, if it has any, to its top layer.
+pub(super) async fn append_stored(dir: &VmDir, layer: PathBuf) -> Result<(), MachineError> {
     let file = path(dir);
     in_thread("cannot add UEFI's variables to the disk", move || {
-        let Some(variables) = read(&file)? else {
-            return Ok(());
-        };
-        let layer = File::options().write(true).open(layer)?;
-        let end = layer.metadata()?.len().next_multiple_of(MAX_CLUSTER);
-        layer.write_all_at(&[&variables, MAGIC].concat(), end)
+        read(&file)?.map_or(Ok(()), |variables| append(&layer, &variables))
     })
     .await
+}
+
+/// Appends the variables among a capture's RAM blocks, if it has any, to the layer that QEMU has just left. Blocks.
+pub(super) fn append_captured(blocks: &[(Block, Vec<u8>)], layer: &Path) -> io::Result<()> {
+    let flash = blocks.iter().find(|(block, _)| block.name == RAM_BLOCK);
+    flash.map_or(Ok(()), |(_, variables)| append(layer, variables))
+}
+
+fn append(layer: &Path, variables: &[u8]) -> io::Result<()> {
+    let layer = File::options().write(true).open(layer)?;
+    let end = layer.metadata()?.len().next_multiple_of(MAX_CLUSTER);
+    layer.write_all_at(&[variables, MAGIC].concat(), end)
 }
 
 fn read_from_layer(layer: &Path) -> io::Result<Option<Vec<u8>>> {

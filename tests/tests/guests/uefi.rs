@@ -111,3 +111,23 @@ fn variables_survive_a_suspension_and_moves() -> anyhow::Result<()> {
     fp(&cluster, "fork a --name b --node node1")?;
     reboot_and_check(&cluster, "b", "later")
 }
+
+#[test]
+fn a_disk_that_boots_without_its_memory_has_its_variables() -> anyhow::Result<()> {
+    let cluster = Cluster::start(2)?;
+    boot(&cluster)?;
+    // The guest never writes to its disk, so only the variables differ between these snapshots.
+    for value in ["older", "newer"] {
+        set(&cluster, "a", value)?;
+        fp(&cluster, &format!("snapshot create a {value}"))?;
+    }
+    fp(&cluster, "fork @newer --name b --boot-disk --node node2")?;
+    check(&cluster, "b", "newer")?;
+    fp(&cluster, "vm reset a --to @older --boot-disk")?;
+    check(&cluster, "a", "older")?;
+
+    set(&cluster, "a", "asleep")?;
+    fp(&cluster, "vm suspend a")?;
+    fp(&cluster, "vm move a --node node2")?;
+    reboot_and_check(&cluster, "a", "asleep")
+}

@@ -4,7 +4,10 @@ use super::{
     errors::{CaptureError, memory},
     request::Expected,
 };
-use crate::machine::{chain::DiskChain, copy, instance::Instance};
+use crate::{
+    hardware::Device,
+    machine::{chain::DiskChain, copy, instance::Instance},
+};
 
 /// Returns the expected result of a capture. Returns quickly.
 pub(in crate::machine) fn expected(vm: &Instance) -> Result<Expected, CaptureError> {
@@ -21,13 +24,15 @@ pub(in crate::machine) fn expected(vm: &Instance) -> Result<Expected, CaptureErr
     })
 }
 
-/// Returns whether nothing was written to the topmost layer. The layer can then be left out of the snapshot.
+/// Returns whether nothing was written to the topmost layer. The layer can then be left out of the snapshot. A machine with
+/// UEFI's flash memory always needs it, because the capture [adds the variables](crate::machine::uefi) to it.
 pub(super) fn is_untouched(vm: &Instance) -> Result<bool, CaptureError> {
     let Some(top) = vm.record.layers.first() else {
         return Ok(false);
     };
     let has_layer_below = vm.record.layers.len() > 1 || vm.record.image_disk.is_some();
     Ok(has_layer_below
+        && !vm.has_device(Device::UefiFlash)
         && vm
             .engine
             .overlays

@@ -23,7 +23,7 @@ use crate::{
     checksum::{self, Checksum},
     hardware::Hardware,
     layout::{VmDir, share},
-    machine::{engine::Engine, errors::MachineError, instance::Instance},
+    machine::{engine::Engine, errors::MachineError, instance::Instance, uefi},
     memory::{Delta, Memory},
     names::{BaseName, DiskLayerName, StreamName},
     page_set::page_count,
@@ -123,6 +123,10 @@ impl SnapshotWriter {
         draft.finish().map_err(write("memory"))?;
 
         let (stream_bytes, stream_checksum, pages) = self.save_stream(&state)?;
+        if let (Some(newest), true) = (state.layers.first(), state.has_new_layer) {
+            uefi::append_captured(&state.firmware, &self.engine.layout.layer(newest))
+                .map_err(write("disk layer"))?;
+        }
         let layer_sizes = self
             .freeze_layers(&state.layers)
             .map_err(write("disk layer"))?;
