@@ -1,22 +1,19 @@
 //! Makes a resized snapshot after the first fork of a template at another size, and a warm copy after this node has loaded
-//! an emulated template (`domain::resized`). Both only save later forks time, so a failure is logged, and a later fork tries
-//! again.
+//! an emulated template (`domain::resized`). Both only save later forks time, so a failure is logged, and a fork after
+//! [`INTERVAL`] tries again.
 
-use std::{
-    collections::{BTreeMap, btree_map::Entry},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::tasks::TaskTracker;
+use control::node::Node;
 use domain::{
-    Actor, CaptureMode, CreateSnapshot, DeleteVm, Life, NodeId, Note, OperationId, RESIZED_TTL,
-    Size, SnapshotId, State, VmId, is_auxiliary_fork,
+    Actor, CaptureMode, CreateSnapshot, DeleteVm, Life, NodeId, Note, OperationId, PowerAction,
+    RESIZED_TTL, SetPower, Size, SnapshotId, State, VmId, is_auxiliary_fork, names,
 };
 use guest::channel::message::{Exec, FromProgram, request::What};
 use proto::v1::{ForkRequest, ForkResponse, Keep, keep::HowLong};
 use tokio::{
-    sync::broadcast::error::RecvError,
+    sync::{Mutex, broadcast::error::RecvError},
     time::{Instant, sleep, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
@@ -26,17 +23,23 @@ use vms::{Vms, launcher::Launcher};
 use super::{
     call::new_request_key,
     cluster_access::ClusterAccess,
+    completion::wait_for_power_state,
     coordinator::{Coordinator, OPERATION_TIMEOUT},
+    egress_node::EgressNode,
     fork::{Forker, Requester},
 };
-use crate::{errors::ApiError, parts::from_node};
+use crate::{
+    errors::ApiError,
+    parts::{FromNode, from_node},
+};
 
 /// Leaves the host to the first commands of the user's fork.
 const DELAY: Duration = Duration::from_secs(2);
 /// Time for the guest's own work after its resize, which every fork would otherwise repeat.
 const SETTLING: Duration = Duration::from_secs(1);
-/// A node makes a warm copy of one template at most this often. Its fork server may keep being displaced.
-const WARMING_INTERVAL: Duration = Duration::from_secs(600);
+/// A node tries the same order at most this often. A template may never be at rest, and the fork server of a warm copy may
+/// keep being displaced.
+const INTERVAL: Duration = Duration::from_secs(600);
 /// Runs the code that most commands need, such as the shell and the kernel's part in a pipeline, and changes nothing.
 const WARM_UP: &str =
     "id | cat; bash --norc -c 'if [ \"$(id -u)\" ]; then head -n 1 /etc/profile; fi'";
@@ -47,10 +50,35 @@ from_node! {
         cluster: ClusterAccess,
         forker: Forker,
         coordinator: Coordinator,
+        egress: EgressNode,
+        attempts: Attempts,
         launcher: Arc<Launcher>,
         vms: Arc<Vms>,
         cancel: CancellationToken,
         tasks: TaskTracker,
+    }
+}
+
+/// The times of recent attempts, by owner and [`Order::vm_name`].
+#[derive(Debug, Clone, Default)]
+struct Attempts(Arc<Mutex<BTreeMap<(String, String), Instant>>>);
+
+impl FromNode for Attempts {
+    fn from_node(_: &Arc<Node>) -> Self {
+        Self::default()
+    }
+}
+
+impl Attempts {
+    /// Records an attempt. Returns false if there was one within [`INTERVAL`].
+    async fn begin(&self, order: &Order) -> bool {
+        let mut recent = self.0.lock().await;
+        recent.retain(|_, begun| begun.elapsed() < INTERVAL);
+
+        let key = (order.by.owner.clone(), order.vm_name());
+        let is_new = !recent.contains_key(&key);
+        recent.entry(key).or_insert_with(Instant::now);
+        is_new
     }
 }
 
@@ -131,20 +159,16 @@ impl ResizedSnapshots {
     /// Makes warm copies of the templates that this node has to load. Runs until it is dropped.
     pub async fn keep_templates_warm(self) {
         let mut children = self.launcher.cold_children.subscribe();
-        let mut recent = BTreeMap::<_, Instant>::new();
         loop {
             let child = match children.recv().await {
                 Ok(child) => child,
                 Err(RecvError::Lagged(_)) => continue,
                 Err(RecvError::Closed) => return,
             };
-            recent.retain(|_, begun| begun.elapsed() < WARMING_INTERVAL);
 
             let state = self.cluster.state();
             if let Some(order) = Order::to_warm(&state, child).filter(|order| order.is_open(&state))
-                && let Entry::Vacant(entry) = recent.entry((order.template, order.by.owner.clone()))
             {
-                entry.insert(Instant::now());
                 self.begin(order);
             }
         }
@@ -161,7 +185,7 @@ impl ResizedSnapshots {
 
     async fn make(&self, order: &Order) -> Result<(), ApiError> {
         sleep(DELAY).await;
-        if !order.is_open(&self.cluster.state()) {
+        if !order.is_open(&self.cluster.state()) || !self.attempts.begin(order).await {
             return Ok(());
         }
 
@@ -213,7 +237,30 @@ impl ResizedSnapshots {
         end
     }
 
+    /// Pauses the fork, and fails if its programs have tried to use the network. They were refused, which an ordinary fork's
+    /// might not have been, and all later forks would inherit their reaction.
+    async fn pause_at_rest(&self, by: &Actor, vm: &str, deadline: Instant) -> Result<(), ApiError> {
+        let vm = Arc::clone(names::vm(&*self.cluster.read(deadline).await?, by, vm)?);
+        let pause = SetPower {
+            vm: vm.id.to_string(),
+            action: PowerAction::Pause,
+        };
+        self.cluster
+            .change(by, new_request_key(), pause.into(), deadline)
+            .await?;
+        wait_for_power_state(&self.cluster, vm.id, deadline).await?;
+
+        let problem = match self.egress.journal(&vm, 0).await {
+            Ok(journal) if journal.connections.is_empty() => return Ok(()),
+            Ok(_) => "the template's programs use the network".to_owned(),
+            Err(status) => format!("cannot read the fork's connections: {}", status.message()),
+        };
+        Err(ApiError::WorkFailed(problem))
+    }
+
     async fn capture(&self, order: &Order, vm: &str, deadline: Instant) -> Result<(), ApiError> {
+        self.pause_at_rest(&order.by, vm, deadline).await?;
+
         let Size { cpus, memory_bytes } = order.size;
         let command = CreateSnapshot {
             operation: OperationId::from_ulid(Ulid::generate().0),

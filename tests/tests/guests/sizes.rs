@@ -323,6 +323,28 @@ fn a_built_template_is_resized_once_for_each_size() -> anyhow::Result<()> {
 }
 
 #[test]
+fn forks_do_not_inherit_what_a_template_does_without_a_network() -> anyhow::Result<()> {
+    let gateways = Gateways::start(1, &[])?;
+    let client = "while :; do busybox nc 10.0.2.2 9; busybox sleep 0.2; done";
+    let start = format!(".set_start_cmd('{client}', 'true')");
+    build_small_template(&gateways, "job", &start)?;
+    let cluster = gateways.cluster;
+    let snapshots = items(&cluster, "snapshot")?.len();
+
+    fp(&cluster, "fork @job --name first --memory 512M")?;
+    wait_for("the end of the attempt to resize it", TIMEOUT, || {
+        assert_eq!(items(&cluster, "snapshot")?.len(), snapshots);
+        let log = cluster.node(1).log_text();
+        Ok(log.contains("programs use the network").then_some(()))
+    })?;
+
+    fp(&cluster, "fork @job --name second --memory 512M")?;
+    let template = cluster.vm(1, "first")?["snapshot"].clone();
+    assert_eq!(cluster.vm(1, "second")?["snapshot"], template);
+    Ok(())
+}
+
+#[test]
 fn a_kernel_that_cannot_grow_says_why() -> anyhow::Result<()> {
     let cluster = Cluster::with_guests(1)?;
     let words = "--cmdline=nr_cpus=1";
