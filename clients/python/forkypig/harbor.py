@@ -23,6 +23,7 @@ from harbor.environments.docker.compose_env import ComposeInfraEnvVars, legacy_l
 from harbor.environments.tar_transfer import extract_dir
 from harbor.models.task.config import NetworkMode, NetworkPolicy
 
+from ._compose.document import is_true
 from ._egress import Egress
 from ._files import replacing
 from ._projects import Compose, Dockerfile, Project, read
@@ -248,8 +249,8 @@ def _from_root(path: str) -> str:
 
 def _has_own_network(service: dict[str, Any]) -> bool:
     """With Docker, a task's rules do not apply to such a service, so it may rely on a download at its start."""
-    is_connected = any(str(network.get("internal")).lower() != "true" for network in service["networks"].values())
-    return is_connected or service.get("network_mode") in ("bridge", "host")
+    is_internal = all(is_true(network.get("internal")) for network in service["networks"].values())
+    return not is_internal or service.get("network_mode") in ("bridge", "host")
 
 
 def _egress(policy: NetworkPolicy) -> Egress:

@@ -22,7 +22,7 @@ from inspect_ai.util._sandbox.docker.mounts import validate_generated_host_paths
 from inspect_ai.util._sandbox.docker.service import service_healthcheck_time
 from inspect_ai.util._sandbox.paths import resolve_config_paths
 
-from ._compose.document import section
+from ._compose.document import is_true, section
 from ._egress import Egress
 from ._files import REPLACE_FILE
 from ._projects import Compose, Dockerfile, Inputs, Project, read
@@ -229,5 +229,5 @@ def _log_files() -> list[str]:
 def _default_service(inputs: Inputs) -> str:
     if not isinstance(inputs.project, Compose):
         return ""
-    marked = (name for name, service in inputs.services.items() if str(service.get("x-default")).lower() == "true")
+    marked = (name for name, service in inputs.services.items() if is_true(service.get("x-default")))
     return max(marked, default="default")

@@ -257,21 +257,21 @@ def test_inspect_takes_its_default_and_its_limits_from_all_files(tmp_path: Path,
 
 
 @pytest.mark.parametrize(("networks", "added", "is_open"), [
-    (["inner"], {}, False),
-    ({"inner": {"aliases": ["db"]}}, {}, False),
-    (["inner", "outer"], {}, True),
-    (["outer"], {"inner": None}, True),
-    (["default"], {}, True),
+    ("[inner]", "{}", False),
+    ("{inner: {aliases: [db]}}", "{other: null}", False),
+    ("[inner, outer]", "{outer: !reset null}", False),
+    ("[inner, outer]", "{}", True),
+    ("[outer]", "{inner: null}", True),
+    ("[default]", "{}", True),
 ])
 def test_a_service_on_internal_networks_does_not_lift_the_rules_of_a_harbor_task(
-    networks: object, added: object, is_open: bool, tmp_path: Path,
+    networks: str, added: str, is_open: bool, tmp_path: Path,
 ) -> None:
     write(tmp_path, {
-        "compose.yaml": json.dumps({
-            "services": {"main": {"image": "small", "networks": networks}},
-            "networks": {"inner": {"internal": True}, "outer": None},
-        }),
-        "compose.override.yaml": json.dumps({"services": {"main": {"networks": added}}}),
+        "compose.yaml": f"services: {{main: {{image: small, networks: {networks}}}, gone: {{image: small}}}}\n"
+                        "networks: {inner: {internal: true}, other: {internal: yes}, outer: null}",
+        "compose.override.yaml": f"services: {{main: {{networks: {added}}}, gone: !reset null}}",
     })
     services = _projects.read(_projects.Compose(tmp_path)).services
     assert harbor._has_own_network(services["main"]) == is_open
+    assert list(services) == ["main"]

@@ -11,7 +11,7 @@ from typing import Any
 from .. import _dockerfiles
 from .._results import BuildError
 from .._sources import Sources
-from .document import field, items, section, texts
+from .document import field, is_true, items, section, texts, without_marks
 from .loader import Loader
 from .variables import Scope, Shell
 
@@ -30,7 +30,7 @@ def add_project(sources: Sources, shell: Shell, names: Sequence[str], profiles: 
     try:
         scope = loader.main_scope(base, scope)
         loader.name_project(files, base, scope)
-        model = loader.load(files, base, scope)
+        model = without_marks(loader.load(files, base, scope))
     except RecursionError:
         raise BuildError("`include` or `extends` has a cycle") from None
 
@@ -97,5 +97,5 @@ def _add_contexts(sources: Sources, build: dict[str, Any]) -> None:
     text = field(build, "dockerfile_inline") or sources.read(file)
     ignores = texts([sources.read_optional(one) for one in (Path(f"{file}.dockerignore"), context / ".dockerignore")])
     sources.add_context(context, ignores[0] if ignores else "", _dockerfiles.sources(text))
-    images = sources.pulled_images if str(build.get("pull")).lower() == "true" else sources.images
+    images = sources.pulled_images if is_true(build.get("pull")) else sources.images
     images.update(_dockerfiles.images(text, build["args"]))

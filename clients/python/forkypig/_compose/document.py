@@ -66,6 +66,17 @@ def merge(base: Any, later: Any) -> Any:
     return base if later is None and isinstance(base, dict | list) else later
 
 
+def without_marks(value: Any) -> Any:
+    """Drops the `!KEY` entries from a value that will not be merged again."""
+    if not isinstance(value, dict):
+        return value
+    return {key: without_marks(one) for key, one in value.items() if not key.startswith("!")}
+
+
+def is_true(value: Any) -> bool:
+    return str(value).lower() in ("true", "y", "yes", "on")
+
+
 def section(value: Any, *keys: str) -> dict[str, Any]:
     """Returns a copy of the mapping at `keys`, or an empty one."""
     if not isinstance(value, dict):
