@@ -53,11 +53,12 @@ impl<'a> Query<'a> {
         reply.build_bytes_vec().ok()
     }
 
-    /// Clients ask for IPv6 addresses along with each query, so the journal leaves those out.
+    /// Clients ask for IPv6 addresses along with each query, so the journal leaves those out, unless one is the
+    /// only sign of a refused name.
     fn record(&self, vm: &Vm, verdict: Verdict, problem: Option<String>) {
-        if !self.asks_for(TYPE::AAAA) {
-            vm.journal
-                .add(&Target::DNS, self.name.as_deref(), verdict, problem);
+        let name = self.name.as_deref();
+        if !self.asks_for(TYPE::AAAA) || !verdict.is_allowed && !vm.journal.mentions(name) {
+            vm.journal.add(&Target::DNS, name, verdict, problem);
         }
     }
 }
@@ -106,6 +107,25 @@ mod tests {
 
     use super::*;
     use crate::control::Grant;
+
+    #[test]
+    fn a_refused_name_is_in_the_journal_once_whichever_addresses_were_asked_for() {
+        let vm = Vm::new(0, Grant::default(), Default::default());
+        for (name, record) in [(b'a', TYPE::A), (b'a', TYPE::AAAA), (b'b', TYPE::AAAA)] {
+            let header = [7, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+            let query = [
+                &header[..],
+                &[1, name, 0],
+                &u16::from(record).to_be_bytes(),
+                &[0, 1],
+            ]
+            .concat();
+            futures::executor::block_on(answer(&vm, &Config::default(), &query, Transport::Udp));
+        }
+
+        let names = vm.journal.after(0).into_iter().map(|entry| entry.name);
+        assert_eq!(Vec::from_iter(names.flatten()), ["a", "b"]);
+    }
 
     proptest! {
         #[test]

@@ -69,6 +69,11 @@ impl Journal {
         });
     }
 
+    pub fn mentions(&self, name: Option<&str>) -> bool {
+        let entries = self.0.lock();
+        entries.iter().any(|entry| entry.name.as_deref() == name)
+    }
+
     pub fn after(&self, at_us: u64) -> Vec<Connection> {
         self.0
             .lock()
