@@ -94,11 +94,16 @@ impl Source {
         answers: &mut Streaming<OpenChangesResponse>,
     ) -> Result<Self, Failure> {
         let root = forks.path.as_bytes();
-        let (before, after, changed) = try_join!(
-            Handle::start(reach, &forks.before_vm, &forks.before_program, ""),
-            Handle::start(reach, &forks.after_vm, &forks.after_program, ""),
-            read_paths(answers, root),
-        )?;
+        let starting = async {
+            try_join!(
+                Handle::start(reach, &forks.before_vm, &forks.before_program, ""),
+                Handle::start(reach, &forks.after_vm, &forks.after_program, ""),
+            )
+        };
+        // A comparison that fails deletes its forks before it reports why. So its error comes before that of a start.
+        let (started, changed) =
+            try_join!(async { Ok(starting.await) }, read_paths(answers, root))?;
+        let (before, after) = started?;
         if before.is_old() || after.is_old() {
             check_same_mounts(reach, forks).await?;
         }
