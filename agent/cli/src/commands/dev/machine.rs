@@ -468,20 +468,28 @@ impl<'a> Machine<'a> {
                         action: PowerAction::Start.into()
                     }
                 )?;
-                ask!(
-                    self.reach(),
-                    vms.wait_vm,
-                    WaitVmRequest {
-                        vm: vm(),
-                        until: WaitFor::Ready.into(),
-                        port: 0
-                    }
-                )?;
+                self.wait_until_ready().await?;
+            }
+            // An interrupted command has forked or booted it. Only a fork has its mirror already.
+            Ok(found) if matches!(found.state(), VmState::Pending | VmState::Starting) => {
+                self.wait_until_ready().await?;
+                if let Ok(mirror) = look().await {
+                    return Ok(Some(mirror));
+                }
             }
             found => drop(found?),
         }
         snapshots::start_mirror(&self.link, None).await?;
         look().await.map(Some)
+    }
+
+    async fn wait_until_ready(&self) -> Result<Vm, Failure> {
+        let request = WaitVmRequest {
+            vm: self.link.vm.clone(),
+            until: WaitFor::Ready.into(),
+            port: 0,
+        };
+        ask!(self.reach(), vms.wait_vm, request.clone())
     }
 
     fn check_unused(&self) -> Result<(), Failure> {
