@@ -1,6 +1,6 @@
 //! Makes a resized snapshot after the first fork of a template at another size, and a warm copy after this node has loaded
-//! an emulated template (`domain::resized`). Both only save later forks time, so a failure is logged, and a fork after
-//! [`INTERVAL`] tries again.
+//! an emulated template (`domain::resized`). Both only save later forks time, so a failure is logged. Once [`INTERVAL`] has
+//! passed, the next fork tries again.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -237,8 +237,8 @@ impl ResizedSnapshots {
         end
     }
 
-    /// Pauses the fork, and fails if its programs have tried to use the network. They were refused, which an ordinary fork's
-    /// might not have been, and all later forks would inherit their reaction.
+    /// Pauses the fork, and fails if its programs have tried to use the network. This fork has no network, so all later
+    /// forks would inherit their reaction to the refusal.
     async fn pause_at_rest(&self, by: &Actor, vm: &str, deadline: Instant) -> Result<(), ApiError> {
         let vm = Arc::clone(names::vm(&*self.cluster.read(deadline).await?, by, vm)?);
         let pause = SetPower {

@@ -22,7 +22,7 @@ _LOCAL_FIRST = ("missing", "if_not_present", "never", "build")
 
 
 def add_project(sources: Sources, shell: Shell, names: Sequence[str], profiles: Sequence[str]) -> dict[str, Service]:
-    """Returns the enabled services. The `networks` of each map names to the networks' definitions."""
+    """Returns the enabled services. A service's `networks` becomes a mapping from names to definitions."""
     loader = Loader(shell, sources)
     scope: Scope = {}
     files = [Path(name) for name in names] or loader.find_files(scope)

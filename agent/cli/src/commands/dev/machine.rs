@@ -440,7 +440,7 @@ impl<'a> Machine<'a> {
         Ok(mirror)
     }
 
-    /// `None` if the machine does not exist. Starts a stopped one.
+    /// `None` if the machine does not exist. Starts a stopped one, and waits for one that is starting.
     async fn look(&self) -> Result<Option<Mirror<'a>>, Failure> {
         let look = || Mirror::look(self.link.clone(), &self.dev.worktree, self.refreshed);
         match look().await {
