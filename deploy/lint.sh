@@ -22,7 +22,10 @@ lint_scripts() {
     say "running the linters of scripts"
     git grep -lzE '^#!/.*sh$' -- .ci agent deploy proto | xargs -0 shellcheck --external-sources --source-path=SCRIPTDIR --severity=warning
     git ls-files -z '*.py' | xargs -0 flake8 --max-line-length 120
-    git ls-files -z '*.py' ':!clients' ':!examples' ':!tests/clients' | xargs -0 mypy --strict --no-error-summary --cache-dir "$cache/mypy"
+    git ls-files -z '*.py' ':!clients' ':!examples' ':!tests/clients' ':!tests/programs' |
+        xargs -0 mypy --strict --no-error-summary --cache-dir "$cache/mypy"
+    # Only this Python has pytest. It lacks the wheels that these tests run.
+    .local/python/bin/python -m mypy --strict --ignore-missing-imports --no-error-summary --cache-dir "$cache/mypy-programs" tests/programs
     (cd clients/python && "$repo/.local/python/bin/python" -m mypy --no-error-summary --cache-dir "$cache/mypy-client" \
         forkypig hatch_build.py ../../examples)
     product_version >/dev/null
