@@ -11,7 +11,7 @@ pub(crate) const TEMPORARY: &str = "forkypig.temporary";
 const BUILD: &str = "forkypig.build";
 
 /// True if `settings` are those of an auxiliary fork.
-pub fn is_auxiliary_fork(settings: &BTreeMap<String, String>) -> bool {
+pub(crate) fn is_auxiliary_fork(settings: &BTreeMap<String, String>) -> bool {
     settings.contains_key(TEMPORARY) || settings.contains_key(BUILD)
 }
 

@@ -32,7 +32,7 @@ pub use self::{
 use crate::layout::layouts;
 
 /// Defines [`Command`] with one variant for each struct, by its stored number. A new command names its feature, as in
-/// `99: Rename in "release-0.8"`.
+/// `99: Rename in "release-0.9"`.
 macro_rules! commands {
     ($($number:literal: $name:ident $(in $feature:literal)?,)+) => {
         /// A change of the replicated state.

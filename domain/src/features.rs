@@ -19,6 +19,9 @@ use crate::layout::{LayoutError, Reader, Stored, Writer};
 /// All that 0.8.0 changes in the state and its rules.
 pub const RELEASE_0_8: &str = "release-0.8";
 
+/// All that 0.9.0 changes in the state and its rules.
+pub const RELEASE_0_9: &str = "release-0.9";
+
 /// The features of 0.7.0. Agents and clients of that release look for these names in every node's report.
 pub(crate) const UP_TO_0_7: [&str; 50] = [
     "boot-disk",
@@ -168,7 +171,7 @@ pub(crate) const RETURNING_NODES: &str = "returning-nodes";
 #[expect(clippy::disallowed_methods, reason = "only tests set the variable")]
 pub fn supported() -> &'static FeatureSet {
     static SUPPORTED: LazyLock<FeatureSet> = LazyLock::new(|| {
-        let declared = UP_TO_0_7.into_iter().chain([RELEASE_0_8]);
+        let declared = UP_TO_0_7.into_iter().chain([RELEASE_0_8, RELEASE_0_9]);
         let is_next = cfg!(debug_assertions) && std::env::var_os("FP_NEXT_VERSION").is_some();
         let all = declared.chain(is_next.then_some("next"));
         all.map(str::to_owned).collect()

@@ -69,7 +69,6 @@ pub use apply::{
     dependents_of_snapshot, find_device, memory_of_children, places_of_boots, places_of_fork,
 };
 pub use authority::*;
-pub use auxiliary::is_auxiliary_fork;
 pub use collector::{BucketIds, Collector};
 pub use command::*;
 pub use copies::CopyHints;
@@ -88,7 +87,6 @@ pub use proposal::*;
 pub use published::Published;
 pub use quotas::*;
 pub use requests::{RequestRecord, Requests};
-pub use resized::RESIZED_TTL;
 pub use response::*;
 pub use restore_backup::Users;
 pub use retention::{BUILD_MARK, BUILD_PREFIX, Evictable, Retained, Retention};

@@ -1,39 +1,34 @@
-//! Resized snapshots: copies of a template whose guest already has another size, so that forks of that size need not
-//! change it. Each is an unnamed child of its template, and serves only its own owner.
+//! Resized snapshots and warm copies, which releases up to 0.8.0 made. These rules replay their logs.
 //!
-//! A *warm copy* is such a snapshot in the template's own size. It exists for its fork server: an emulating node that has not
-//! captured a template has none of its translated code, and gets it by running the guest for a moment and capturing it again.
+//! Such a copy is an unnamed child of a template, captured from a fork that ran for a few seconds. A *resized snapshot* has
+//! another size than its template, and a *warm copy* the same. Its owner's forks started from it in place of the template, and
+//! so shared whatever the template's programs had done in those seconds.
 //!
-//! The guest's programs run meanwhile, without a network or an identity, and all later forks share what they do. So only the
-//! results of builds get such copies: their programs are at rest. Any other snapshot may have caught one in the middle of its work.
-//!
-//! The API makes one with an ordinary fork and capture. See [`State::resizes_template`].
+//! With [`RELEASE_0_9`], a fork starts from the snapshot that it names. A stored copy ends when its lifetime is over and
+//! nothing depends on it.
 
 use std::sync::Arc;
 
 use crate::{
     auxiliary::is_auxiliary_fork,
     command::{Candidate, Fork},
-    features::{RELEASE_0_8, RESIZING_FORKS},
+    features::{RELEASE_0_8, RELEASE_0_9, RESIZING_FORKS},
     ids::{NodeId, SnapshotId},
     model::{Millis, Size, Snapshot, State, Vm},
-    quotas::Usage,
 };
 
 /// Marks a fork that resizes its template, in a cluster without [`RESIZING_FORKS`].
 const LEGACY_LABEL: &str = "forkypig/resizes-template";
 /// Milliseconds for which a resized snapshot stays without being forked.
-pub const RESIZED_TTL: Millis = 24 * 3_600_000;
-
-/// Maximum number of an owner's resized snapshots of one template.
-const MAX_RESIZED: usize = 8;
-/// The owner's quota must have room for this many further forks and snapshots, so that no request fails for a cache.
-const QUOTA_HEADROOM: u32 = 8;
+pub(crate) const RESIZED_TTL: Millis = 24 * 3_600_000;
 
 impl Snapshot {
-    /// True for a template whose guest may run for a moment without any effect outside. Users expect all other
-    /// snapshots to continue at their exact instant.
+    /// True for a template that may have copies, whose forks then start from them.
     pub(crate) fn can_run_ahead(&self, state: &State) -> bool {
+        if state.has_feature(RELEASE_0_9) {
+            return false;
+        }
+
         let tag_suffices = !state.has_feature(RELEASE_0_8) && !self.template.tags.is_empty();
         let is_template = self.is_named() && (self.template.build.is_some() || tag_suffices);
         is_template && !self.spec.has_volumes() && self.spec.self_fork == 0
@@ -61,7 +56,7 @@ impl State {
     }
 
     /// Returns the snapshot that an owner's forks of `template` load instead of it. `requested` may leave out a field.
-    pub fn resized_for(
+    pub(crate) fn resized_for(
         &self,
         template: &Snapshot,
         owner: &str,
@@ -90,7 +85,7 @@ impl State {
     }
 
     /// The template of a warm copy. `None` for any other snapshot.
-    pub fn template_of_warm(&self, id: SnapshotId) -> Option<&Arc<Snapshot>> {
+    pub(crate) fn template_of_warm(&self, id: SnapshotId) -> Option<&Arc<Snapshot>> {
         let copy = self
             .snapshots
             .get(&id)
@@ -115,7 +110,7 @@ impl State {
     }
 
     /// Returns the snapshot that the children of `fork` load instead of `template`, if all their `places` are one node.
-    pub fn warm_copy_for(
+    pub(crate) fn warm_copy_for(
         &self,
         fork: &Fork,
         template: SnapshotId,
@@ -138,46 +133,8 @@ impl State {
         ready.map(|one| one.id).max()
     }
 
-    /// True if an owner whose forks of `template` are loaded without translated code should get a warm copy.
-    pub fn wants_warm_copy(&self, template: &Snapshot, owner: &str) -> bool {
-        self.has_feature(RELEASE_0_8)
-            && template.can_run_ahead(self)
-            && self.has_headroom(template, owner, template.spec.size())
-    }
-
-    /// True if an owner who has forked `template` at `size` should get a resized snapshot.
-    pub fn wants_resized(&self, template: &Snapshot, owner: &str, size: Size) -> bool {
-        if size == template.spec.size()
-            || !template.can_be_resized_ahead(self)
-            || !self.may_keep_copy(template, owner)
-        {
-            return false;
-        }
-
-        let own: Vec<_> = self
-            .resized_of(template.id)
-            .filter(|one| one.ownership.owner == owner && one.spec.size() != template.spec.size())
-            .collect();
-        own.len() < MAX_RESIZED
-            && own
-                .iter()
-                .all(|one| one.spec.size() != size || one.is_lost())
-            && self.has_headroom(template, owner, size)
-    }
-
     /// False if `owner` reaches `template` only as an administrator, or no longer.
     pub(crate) fn may_keep_copy(&self, template: &Snapshot, owner: &str) -> bool {
         !self.has_feature(RELEASE_0_8) || template.ownership.is_seen_by(&crate::Actor::user(owner))
-    }
-
-    fn has_headroom(&self, template: &Snapshot, owner: &str, size: Size) -> bool {
-        let usage = Usage {
-            vms: 1,
-            cpus: u64::from(size.cpus),
-            memory_bytes: size.memory_bytes,
-            disk_bytes: template.spec.disk_bytes,
-            ..Usage::of_snapshot()
-        };
-        self.check_quota(owner, usage.times(QUOTA_HEADROOM)).is_ok()
     }
 }

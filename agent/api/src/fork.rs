@@ -109,22 +109,6 @@ fn locate_source(
     }
 }
 
-/// Returns what the children will load: a resized snapshot of their template, or the source itself.
-fn loaded_source(state: &State, by: &Actor, command: &Fork) -> ForkSource {
-    if let ForkSource::Snapshot { snapshot, vm } = &command.source
-        && command.size.is_stated()
-        && let Ok(template) = names::snapshot_of(state, by, snapshot, vm.as_deref())
-        && let Some(resized) =
-            state.resized_for(template, &by.owner, command.size, &command.candidates)
-    {
-        return ForkSource::Snapshot {
-            snapshot: resized.id.to_string(),
-            vm: None,
-        };
-    }
-    command.source.clone()
-}
-
 /// Predicts the node of each child.
 fn places(
     state: &State,
@@ -196,9 +180,7 @@ fn shortlist(state: &State, by: &Actor, command: &Fork) -> Option<Vec<Candidate>
     }
 
     let mut nodes = BTreeSet::from_iter(places(state, by, command, &command.placing, all).ok()?);
-    for source in [&command.source, &loaded_source(state, by, command)] {
-        nodes.insert(locate_source(state, by, source, all).ok()?.0);
-    }
+    nodes.insert(locate_source(state, by, &command.source, all).ok()?.0);
     let random = |_| all[(Ulid::generate().random() % all.len() as u128) as usize].node;
     nodes.extend((0..OTHER_CANDIDATES).map(random));
 
@@ -217,8 +199,6 @@ pub(super) enum Requester {
     User,
     /// The guest of the source VM.
     Guest,
-    /// The agent itself, to make a resized snapshot or a warm copy of a template.
-    Resizer,
 }
 
 from_node! {
@@ -334,7 +314,7 @@ impl Forker {
             labels: request.labels.clone(),
             settings: request.settings.clone(),
             by_guest: requester == Requester::Guest,
-            resizes_template: requester == Requester::Resizer,
+            resizes_template: false,
             has_secrets: false,
             secrets: Default::default(),
             checkpoints,
@@ -478,16 +458,14 @@ impl Forker {
         }
 
         let state = self.cluster.state();
-        let source = loaded_source(&state, by, command);
-        let (node, mut parent) = locate_source(&state, by, &source, &command.candidates).ok()?;
+        let (node, parent) =
+            locate_source(&state, by, &command.source, &command.candidates).ok()?;
         let places = places(&state, by, command, &command.placing, &command.candidates).ok()?;
         let mut children = BTreeMap::from([(node, Vec::new())]);
-        if let Parent::Snapshot(id) = &mut parent {
-            let warm = state.warm_copy_for(command, *id, &by.owner, &places);
-            *id = warm.unwrap_or(*id);
-            if state.snapshots.get(id)?.nodes.contains(places.first()?) {
-                children.clear();
-            }
+        if let Parent::Snapshot(id) = &parent
+            && state.snapshots.get(id)?.nodes.contains(places.first()?)
+        {
+            children.clear();
         }
         for (number, place) in (0..).zip(places) {
             children.entry(place).or_default().push(number);

@@ -52,7 +52,6 @@ mod queue;
 mod reachable;
 mod replicate;
 mod resize;
-mod resized;
 mod saving;
 mod screen;
 mod secrets;
@@ -75,8 +74,8 @@ mod wake;
 mod worktrees;
 
 pub use self::{
-    guest::asked::GuestRequests, heartbeat::Heartbeats, resized::ResizedSnapshots,
-    steps::unattended::UnattendedSteps, worktrees::AbandonedWorktrees,
+    guest::asked::GuestRequests, heartbeat::Heartbeats, steps::unattended::UnattendedSteps,
+    worktrees::AbandonedWorktrees,
 };
 
 use std::sync::Arc;

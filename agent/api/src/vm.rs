@@ -46,7 +46,6 @@ use super::{
     queue::RoomRequest,
     reachable,
     resize::Resizes,
-    resized::ResizedSnapshots,
     transitions::Transitions,
     vault::{policy_change, prepare_for_steps},
     wait::{self, Waiter},
@@ -72,7 +71,6 @@ from_node! {
         waiter: Waiter,
         guests: Guests,
         resizes: Resizes,
-        resized: ResizedSnapshots,
         groups: Groups,
     }
 }
@@ -287,10 +285,8 @@ impl VmService for VmApi {
         let by = for_owner(by, &request.owner)?;
         let forked = self
             .forker
-            .fork(&by, request, Requester::User, arrived, deadline)
-            .await?;
-        self.resized.note_fork(&by, &forked);
-        Ok(forked)
+            .fork(&by, request, Requester::User, arrived, deadline);
+        Ok(forked.await?)
     }
 
     async fn fork_group(

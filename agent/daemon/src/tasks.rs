@@ -141,9 +141,6 @@ impl Background {
                 VolumeReconciler::new(&node.volumes).run().boxed(),
                 drain_volumes(node),
                 api::AbandonedWorktrees::from_node(node).run().boxed(),
-                api::ResizedSnapshots::from_node(node)
-                    .keep_templates_warm()
-                    .boxed(),
                 devices::report(Arc::clone(&node.cluster), root).boxed(),
             ],
         );

@@ -19,7 +19,7 @@ use qemu::{
     names::{DiskLayerName, StreamName},
 };
 use storage::{Storage, lineages::NoUser, names};
-use tokio::{sync::broadcast, time::Instant};
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
@@ -102,8 +102,6 @@ pub struct Launcher {
     vms: Arc<Vms>,
     /// Limits how many processes are started or loaded at once. More would only slow each other down.
     starts: Turns,
-    /// Names each child that is loaded only because this node has no fork server that it may use.
-    pub cold_children: broadcast::Sender<VmId>,
 }
 
 impl Launcher {
@@ -113,7 +111,6 @@ impl Launcher {
             storage: storage.clone(),
             vms: vms.clone(),
             starts: Turns::new(Sizing::here().starts, STALL),
-            cold_children: broadcast::Sender::new(64),
         }
     }
 
@@ -231,18 +228,7 @@ impl Launcher {
 
             let problem = match checked {
                 Ok(stream) => match self.load_stream(child.id, stream).await {
-                    Ok(handle) => {
-                        if let ProcessOrigin::Loaded(
-                            NoCopy::NoServer
-                            | NoCopy::Unused
-                            | NoCopy::OtherOwner
-                            | NoCopy::OtherProcess,
-                        ) = origin
-                        {
-                            let _may_have_no_listener = self.cold_children.send(child.id);
-                        }
-                        return Ok((handle, Some(origin)));
-                    }
+                    Ok(handle) => return Ok((handle, Some(origin))),
                     Err(problem)
                         if origin == ProcessOrigin::Copied
                             && self.give_up_server(&check.stream, &problem) =>

@@ -321,6 +321,7 @@ impl Vms {
             ),
             secrets: secrets.filter(|_| !vm.has_handed_secrets()),
             is_qemu: agent == Some(GuestAgent::Qemu),
+            // Only nodes of 0.8.0 make such forks.
             is_withheld: state.resizes_template(vm),
             first_boot: identity::first_boot(vm),
             volumes: identity::VolumeRoutes::of(state, vm, boot),

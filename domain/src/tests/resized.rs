@@ -1,6 +1,7 @@
-//! Tests for the resized snapshots of templates.
+//! Tests for the resized snapshots and warm copies of releases up to 0.8.0.
 
 use super::*;
+use crate::resized::RESIZED_TTL;
 
 const LARGE: Size = Size {
     cpus: 2,
@@ -124,10 +125,8 @@ fn only_forks_of_its_size_and_owner_load_a_resized_snapshot() {
     tag(&mut world);
     let template = Arc::clone(&world.state.snapshots[&id]);
     let owner = &template.ownership.owner;
-    assert!(world.state.wants_resized(&template, owner, LARGE));
 
     let resized = make_resized(&mut world);
-    assert!(!world.state.wants_resized(&template, owner, LARGE));
     assert_eq!(
         world
             .state
@@ -198,14 +197,7 @@ fn a_fork_loads_the_warm_copy_of_its_node_unless_it_is_reassigned() {
 
 #[test]
 fn a_snapshot_that_is_no_template_is_never_resized_ahead() {
-    let (mut world, id) = world();
-    let snapshot = &world.state.snapshots[&id];
-    assert!(
-        !world
-            .state
-            .wants_resized(snapshot, &snapshot.ownership.owner, LARGE)
-    );
-
+    let (mut world, _) = world();
     let capture = begin_resizing(&mut world);
     assert!(world.wrong_state(capture).contains("template"));
 }
@@ -322,13 +314,32 @@ fn a_tag_does_not_let_a_snapshot_run_ahead() {
         VmSource::Snapshot(id)
     );
 
-    let template = &world.state.snapshots[&id];
-    let owner = &template.ownership.owner;
-    assert!(!world.state.wants_warm_copy(template, owner));
-    let size = Size { cpus: 3, ..LARGE };
-    assert!(!world.state.wants_resized(template, owner, size));
     let capture = begin_resizing(&mut world);
     assert!(world.wrong_state(capture).contains("template"));
+}
+
+#[test]
+fn after_the_upgrade_no_fork_starts_from_a_copy_and_its_descendants_remain() {
+    let (mut world, id) = released_template();
+    let warm = make_warm(&mut world);
+    let resized = make_resized(&mut world);
+    let old = fork(&mut world, "old", LARGE, false);
+    assert_eq!(old.source, VmSource::Snapshot(resized));
+    let unfinished = begin_resizing(&mut world);
+
+    let features = &mut world.state.features;
+    features.insert(features::RELEASE_0_9.to_owned());
+    for (name, size) in [("same", Size::default()), ("large", LARGE)] {
+        let new = fork(&mut world, name, size, false);
+        assert_eq!(new.source, VmSource::Snapshot(id));
+    }
+    assert!(world.wrong_state(unfinished).contains("template"));
+
+    let command = fork_command(&mut world, resized, "named");
+    let named = world.begun(command);
+    assert_eq!(world.state.operations[&named].snapshot, resized);
+    let overdue = world.state.overdue(world.now + RESIZED_TTL + 1).snapshots;
+    assert!(overdue.contains(&warm), "{overdue:?}");
 }
 
 #[test]

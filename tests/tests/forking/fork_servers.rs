@@ -6,12 +6,8 @@ use anyhow::{Context as _, ensure};
 use harness::{
     cluster::{Cluster, TIMEOUT},
     fpagent::with_failpoints,
-    gateway::Gateways,
     guests::{amount, boot, exec, shell},
     processes,
-    soundness::items,
-    starters::inside,
-    task_images::{self, build_small_template},
     users::Users,
     wait_for,
 };
@@ -236,62 +232,6 @@ fn a_recent_suspension_is_resumed_as_a_copy() -> anyhow::Result<()> {
         Ok((origin(&cluster)? == COPIED).then_some(()))
     })?;
     assert_eq!(shell(&cluster, 1, "parent", "cat /dev/shm/note")?, "kept\n");
-    Ok(())
-}
-
-#[test]
-fn a_node_that_has_to_load_a_template_makes_a_warm_copy_if_it_was_built() -> anyhow::Result<()> {
-    let options = [
-        "--fork-servers",
-        "2",
-        "--ready-forks",
-        "0",
-        "--accel",
-        "tcg",
-    ];
-    let gateways = Gateways::of(cluster_with_parent()?, &options)?;
-    build_small_template(&gateways, "base", "")?;
-    let mut cluster = gateways.cluster;
-    fp(&cluster, "snapshot create parent job")?;
-    fp(&cluster, "template tag job job:v1")?;
-    fp(&cluster, "vm rm --force parent")?;
-    let snapshots = items(&cluster, "snapshot")?.len();
-
-    // Each new agent has lost the fork servers, and replaces the earlier copy.
-    for _ in 0..2 {
-        cluster.node_mut(1).restart_with(&options)?;
-        cluster.wait_online(1)?;
-        fp(&cluster, "fork @job:v1 --name tagged")?;
-        fp(&cluster, "vm rm --force tagged")?;
-        wait_for("a copy", TIMEOUT, || {
-            fp(&cluster, "fork @base --name child")?;
-            let is_copied = origin(&cluster).is_ok_and(|origin| origin == COPIED);
-            assert_eq!(inside(&cluster, "child", "hostname")?, "child");
-            fp(&cluster, "vm rm --force child")?;
-            Ok(is_copied.then_some(()))
-        })?;
-        wait_for("the end of the warm-up", TIMEOUT, || {
-            Ok(items(&cluster, "vm")?.is_empty().then_some(()))
-        })?;
-        assert_eq!(items(&cluster, "snapshot")?.len(), snapshots + 1);
-    }
-
-    // A diff reads the two snapshots that it names, although one stands in for the other in ordinary forks.
-    fp(&cluster, "fork @base --name child")?;
-    let warm = cluster.vm(1, "child")?["snapshot"].clone();
-    let template = fp(&cluster, "snapshot show base")?["id"].clone();
-    assert_ne!(warm, template);
-    let diff = format!("diff @base @{}", warm.as_str().context("no snapshot")?);
-    task_images::fp(&cluster, &diff)?;
-    let operations = items(&cluster, "op")?;
-    for side in [warm, template] {
-        let reads_side = |one: &Value| one["purpose"] == "diff" && one["snapshot"] == side;
-        assert!(operations.iter().any(reads_side), "{side}: {operations:?}");
-    }
-
-    fp(&cluster, "vm rm --force child")?;
-    fp(&cluster, "snapshot rm base")?;
-    assert_eq!(items(&cluster, "snapshot")?.len(), snapshots - 1);
     Ok(())
 }
 

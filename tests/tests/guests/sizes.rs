@@ -285,62 +285,33 @@ fn a_container_with_maxima_loads_a_starter_and_its_forks_shrink() -> anyhow::Res
 }
 
 #[test]
-fn a_built_template_is_resized_once_for_each_size() -> anyhow::Result<()> {
+fn each_fork_of_a_template_continues_at_its_snapshot_in_any_size() -> anyhow::Result<()> {
     let gateways = Gateways::start(1, &[])?;
-    let add_hook = r".run_cmd(r'''busybox mkdir -p /etc/forkypig/fork.d; cd /etc/forkypig/fork.d
-        printf '#!/dev/.forkypig/busybox sh\nhostname >>/forks\n' >note; busybox chmod +x note''', user='root')";
-    build_small_template(&gateways, "job", add_hook)?;
-    let cluster = gateways.cluster;
-    let snapshots = items(&cluster, "snapshot")?.len();
-
-    fp(&cluster, "fork @job --name first --memory 512M --cpus 2")?;
-    wait_for("the resized snapshot", TIMEOUT, || {
-        let is_captured = items(&cluster, "snapshot")?.len() > snapshots;
-        Ok((is_captured && items(&cluster, "vm")?.len() == 1).then_some(()))
-    })?;
-    fp(&cluster, "fork @job --name second --memory 512M --cpus 2")?;
-    assert_ne!(
-        cluster.vm(1, "first")?["snapshot"],
-        cluster.vm(1, "second")?["snapshot"]
-    );
-
-    for vm in ["first", "second"] {
-        assert!(is_size(&inside(&cluster, vm, SIZE)?, 2, 512));
-        ready(&cluster, 1, vm)?;
-    }
-    assert_eq!(
-        inside(&cluster, "first", "cat /forks")?.replace("first", "second"),
-        inside(&cluster, "second", "cat /forks")?,
-        "only real forks run hooks"
-    );
-    fp(&cluster, "vm reset second --to job")?;
-    assert!(is_size(&inside(&cluster, "second", SIZE)?, 2, 512));
-
-    fp(&cluster, "vm rm --force first second")?;
-    fp(&cluster, "snapshot rm job")?;
-    assert_eq!(items(&cluster, "snapshot")?.len(), snapshots - 1);
-    Ok(())
-}
-
-#[test]
-fn forks_do_not_inherit_what_a_template_does_without_a_network() -> anyhow::Result<()> {
-    let gateways = Gateways::start(1, &[])?;
-    let client = "while :; do busybox nc 10.0.2.2 9; busybox sleep 0.2; done";
-    let start = format!(".set_start_cmd('{client}', 'true')");
+    let draw =
+        "while busybox sleep 0.2; do busybox cat /proc/sys/kernel/random/uuid >>/tmp/drawn; done";
+    let start = format!(".set_start_cmd('{draw}', 'test -s /tmp/drawn')");
     build_small_template(&gateways, "job", &start)?;
     let cluster = gateways.cluster;
     let snapshots = items(&cluster, "snapshot")?.len();
 
-    fp(&cluster, "fork @job --name first --memory 512M")?;
-    wait_for("the end of the attempt to resize it", TIMEOUT, || {
-        assert_eq!(items(&cluster, "snapshot")?.len(), snapshots);
-        let log = cluster.node(1).log_text();
-        Ok(log.contains("programs use the network").then_some(()))
-    })?;
+    // Each fork runs for some seconds before the next one starts.
+    let mut drawn = Vec::new();
+    for vm in ["a", "b", "c", "d"] {
+        fp(
+            &cluster,
+            &format!("fork @job --name {vm} --memory 512M --cpus 2"),
+        )?;
+        assert!(is_size(&inside(&cluster, vm, SIZE)?, 2, 512));
+        drawn.push(inside(&cluster, vm, "sleep 4; cat /tmp/drawn")?);
+    }
+    let shared = |one: &str, other: &str| one.lines().filter(|line| other.contains(line)).count();
+    // A draw may have been under way in the snapshot.
+    let in_template = shared(&drawn[0], &drawn[1]) + 1;
+    assert!(shared(&drawn[2], &drawn[3]) <= in_template, "{drawn:?}");
+    assert_eq!(items(&cluster, "snapshot")?.len(), snapshots);
 
-    fp(&cluster, "fork @job --name second --memory 512M")?;
-    let template = cluster.vm(1, "first")?["snapshot"].clone();
-    assert_eq!(cluster.vm(1, "second")?["snapshot"], template);
+    fp(&cluster, "vm reset d --to job")?;
+    assert!(is_size(&inside(&cluster, "d", SIZE)?, 2, 512));
     Ok(())
 }
 
