@@ -327,7 +327,10 @@ install_programs() (
 
     printf '%s\n' "$sum" >"$programs/installed"
 )
-if [ "$with_all_tests" = 1 ]; then install_programs; fi
+if [ "$with_all_tests" = 1 ]; then
+    install_from_conda_forge openssl openssl openssl=4.0.1
+    install_programs
+fi
 if [ "$with_macos" = 1 ]; then
     # The newest version for which conda-forge has that library. The client's crates must compile with it.
     install_from_conda_forge macos rustc --no-deps rust{,-std-x86_64-unknown-linux-gnu,-std-aarch64-apple-darwin}=1.96.0

@@ -290,6 +290,9 @@ if is_complete && [ ! -x "$repo/.local/frameworks/bin/harbor" ]; then
     skip "Compose, Harbor, Inspect and LangChain: they need micromamba, with which deploy/deps.sh --test installs Python 3.12" \
         'test(/^evaluations::/)'
 fi
+if is_complete && [ ! -e "$repo/.local/programs/installed" ]; then
+    skip "other people's programs with the reseeding library: they need Node.js and micromamba" 'test(/::other_peoples_programs_/)'
+fi
 if [ "$size" = all ]; then skip "PCI devices in guests: they need an emulated IOMMU (--full, or deploy/test-hosts.sh devices)"; fi
 
 check_dependencies() {

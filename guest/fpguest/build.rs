@@ -2,8 +2,9 @@
 
 use std::{env, error::Error, path::PathBuf, process::Command};
 
-#[path = "src/agent/reseed/homes.rs"]
-mod homes;
+#[expect(dead_code, reason = "the library needs only the paths")]
+#[path = "src/state_directory.rs"]
+mod state_directory;
 
 const SOURCES: [&str; 6] = [
     "reseed/start.c",
@@ -26,18 +27,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     )?;
     let libc = libc.to_str().ok_or("OUT_DIR is not UTF-8")?;
 
-    let guest_home = format!("-DGUEST_HOME=\"{}\"", homes::IN_GUEST);
-    let container_home = format!("-DCONTAINER_HOME=\"{}\"", homes::IN_CONTAINER);
+    let in_dev = format!("-DIN_DEV=\"{}\"", state_directory::IN_DEV);
+    let in_run = format!("-DIN_RUN=\"{}\"", state_directory::IN_RUN);
     let common = [
         &SOURCES[..],
-        &[&guest_home, &container_home, "-Wl,--no-as-needed", libc],
+        &[&in_dev, &in_run, "-Wl,--no-as-needed", libc],
     ]
     .concat();
-    link("glibc.so", &[&common[..], &["-DBUILD=\"glibc\""]].concat())?;
-    link(
-        "musl.so",
-        &[&common[..], &["-DBUILD=\"musl\"", "-DFOR_MUSL"]].concat(),
-    )?;
+    link("glibc.so", &common)?;
+    link("musl.so", &[&common[..], &["-DFOR_MUSL"]].concat())?;
 
     link("i386.so", &[&NO_SOURCE[..], &["-m32"]].concat())?;
     Ok(())

@@ -8,6 +8,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
+/* An exported function replaces each function of its name, in all programs and in all their plug-ins. So only two
+ * functions of the C library are exported, and both call the function that they hide. */
 #define EXPORT __attribute__((visibility("default")))
 /* A symbol that is null in programs that do not have it. */
 #define OPTIONAL extern __attribute__((weak, visibility("default")))
@@ -20,10 +22,8 @@ extern uint32_t first_generation;
 /* The directory with the counter and the builds of this library. */
 extern const char *home;
 
-/* Whether the name of the program's file begins with `prefix`. */
-bool program_is(const char *prefix);
-/* Whether an option of the interpreter matches. Also true if its own options cannot be read. */
-bool any_option(bool (*matches)(const char *previous, const char *argument), bool also_of_script);
+/* The functions that our exports hide. Null before our constructor has run, and in a glibc program without dlsym. */
+extern int (*next_getpid)(void), (*next_chroot)(const char *);
 
 void start_node(void);
 void start_python(void);

@@ -7,11 +7,15 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#define ENTRY "/reseed/${PLATFORM}/reseed.so"
+
 /* Takes the last entry out of LD_PRELOAD if it is this library, and the library is no longer at its path. */
 static void forget_missing_library(void) {
     const char *list = getenv("LD_PRELOAD");
-    const char *entry = list && home ? strstr(list, home) : NULL;
-    if (!entry || strpbrk(entry, ": ") || !access(home, F_OK)) return;
+    if (!list) return;
+    const char *colon = strrchr(list, ':'), *entry = colon ? colon + 1 : list;
+    bool is_in_dev = !strcmp(entry, IN_DEV ENTRY);
+    if ((!is_in_dev && strcmp(entry, IN_RUN ENTRY)) || !access(is_in_dev ? IN_DEV : IN_RUN, F_OK)) return;
 
     if (entry == list) {
         unsetenv("LD_PRELOAD");
@@ -24,7 +28,7 @@ static void forget_missing_library(void) {
 
 /* In the new root, glibc would print an error about the missing library for each program. */
 EXPORT int chroot(const char *path) {
-    int result = syscall(SYS_chroot, path);
+    int result = next_chroot ? next_chroot(path) : syscall(SYS_chroot, path);
     if (!result) forget_missing_library();
     return result;
 }

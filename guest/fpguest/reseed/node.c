@@ -1,109 +1,125 @@
-/* Node: reseeds the OpenSSL that is linked into it, and makes it run node.cjs. */
+/* Node: makes it run node.cjs, and gives that the counter. openssl.c covers its other generators. */
 #include "library.h"
 
-#include <dlfcn.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
-#pragma weak dladdr
-
-/* OpenSSL's RAND_METHOD. */
+/* Node-API's napi_module. */
 typedef struct {
-    int (*seed)(const void *, int);
-    int (*bytes)(unsigned char *, int);
-    void (*cleanup)(void);
-    int (*add)(const void *, int, double);
-    int (*pseudo_bytes)(unsigned char *, int);
-    int (*status)(void);
-} RandMethod;
+    int version;
+    unsigned flags;
+    const char *file;
+    void *(*start)(void *env, void *exports);
+    const char *name;
+    void *reserved[5];
+} Module;
 
-OPTIONAL RandMethod *RAND_OpenSSL(void);
-OPTIONAL int RAND_set_rand_method(const RandMethod *);
-OPTIONAL unsigned long OpenSSL_version_num(void);
+OPTIONAL void napi_module_register(Module *);
 OPTIONAL int napi_create_external_arraybuffer(void *, void *, size_t, void *, void *, void **);
 /* Since Node 16.15. An older one could fail to parse node.cjs. */
 OPTIONAL void node_api_symbol_for(void);
+/* node::Start, which the other runtimes with Node-API lack. */
+OPTIONAL void _ZN4node5StartEiPPc(void);
 
-static RandMethod method;
-static uint32_t seen;
-
-/* Draws from OpenSSL's own generator. The generators of all threads follow the primary one, which this reseeds. */
-static int draw(unsigned char *out, int size) {
-    uint32_t now = *generation;
-    if (now != __atomic_load_n(&seen, __ATOMIC_ACQUIRE)) {
-        unsigned char fresh[48];
-        if (syscall(SYS_getrandom, fresh, sizeof fresh, 0) == sizeof fresh && method.seed(fresh, sizeof fresh))
-            __atomic_store_n(&seen, now, __ATOMIC_RELEASE);
-    }
-    return RAND_OpenSSL()->bytes(out, size);
-}
-
-static void wrap_openssl(void) {
-    if (!OpenSSL_version_num || !RAND_set_rand_method || !RAND_OpenSSL || !dladdr) return;
-    unsigned long version = OpenSSL_version_num();
-    if (version >> 28 != 3 && version >> 12 != 0x10101) return;
-
-    /* openssl.c covers a shared library. */
-    Dl_info found;
-    if (!dladdr(RAND_OpenSSL, &found) || !found.dli_fname || strstr(found.dli_fname, "libcrypto")) return;
-
-    method = *RAND_OpenSSL();
-    method.bytes = method.pseudo_bytes = draw;
-    seen = first_generation;
-    RAND_set_rand_method(&method);
-}
-
-/* node.cjs loads this library as an addon, and gets the counter as an ArrayBuffer. */
-EXPORT void *napi_register_module_v1(void *env, void *exports) {
+static void *share_counter(void *env, void *exports) {
     void *buffer;
-    if (!generation || napi_create_external_arraybuffer(env, (void *)generation, sizeof *generation, NULL, NULL, &buffer))
-        return exports;
-    return buffer;
+    return napi_create_external_arraybuffer(env, (void *)generation, sizeof *generation, NULL, NULL, &buffer) ? exports : buffer;
 }
 
-/* With these options, a --require fails or never runs, or our NODE_OPTIONS would hide the program's own. */
-static bool forbids_script(const char *previous, const char *option) {
-    static const char names[][24] = {"permission",  "permission-audit", "policy",     "env-file",       "env-file-if-exists",
-                                     "config-file", "default-config-file", "sea-config", "build-sea",   "build-snapshot",
-                                     "build-snapshot-config", "snapshot-blob", "run"};
-    (void)previous;
-    if (strncmp(option, "--", 2)) return false;
+/* Node takes a module that registers before its start for a built-in one, which also works with --no-addons. */
+static Module counter_module = {.version = 1, .file = "", .start = share_counter, .name = "forkypig_reseed"};
 
-    /* Node takes underscores for hyphens. */
-    char name[48] = "";
-    for (size_t n = 0; n < sizeof name - 1 && !strchr("= \"", option[n + 2]); n++)
-        name[n] = option[n + 2] == '_' ? '-' : option[n + 2];
-    const char *plain = strncmp(name, "experimental-", 13) ? name : name + 13;
+/* Electron and programs that are packed with Node have other names, and their own rules for NODE_OPTIONS. */
+static bool is_named_node(void) {
+    char path[1024] = "";
+    const char *name = readlink("/proc/self/exe", path, sizeof path - 1) > 0 ? strrchr(path, '/') : NULL;
+    return name && !strncmp(name, "/node", 5);
+}
 
+/* Returns all of a file, followed by two zeros, or null. The caller frees it. */
+static char *read_file(const char *path, size_t *size) {
+    char *text = NULL;
+    FILE *in = fopen(path, "re"), *out = in ? open_memstream(&text, size) : NULL;
+    for (int byte; out && (byte = getc(in)) != EOF;) putc(byte, out);
+    if (out) putc(0, out), fclose(out), --*size;
+    if (in) fclose(in);
+    return text;
+}
+
+/* Node would prefer our NODE_OPTIONS to that in a file of --env-file. */
+static bool may_set_options(const char *path) {
+    /* Older versions of glibc have no function `stat`. */
+    struct stat status;
+    if (syscall(SYS_stat, path, &status)) return false;
+
+    /* Reading a pipe would take its content away. */
+    size_t size;
+    char *text = S_ISREG(status.st_mode) ? read_file(path, &size) : NULL;
+    bool may_set = !text || memmem(text, size, "NODE_OPTIONS", 12);
+    free(text);
+    return may_set;
+}
+
+/* Whether a word is the option `name`, with or without a value. Node takes underscores for hyphens. */
+static bool is_option(const char *word, const char *name) {
+    if (strncmp(word, "--", 2)) return false;
+    word += strncmp(word + 2, "experimental", 12) || !word[14] ? 2 : 15;
+    for (; *name; name++, word++)
+        if ((*word == '_' ? '-' : *word) != *name) return false;
+    return strchr("= \"", *word);
+}
+
+/* With these options, a --require fails or never runs, or our NODE_OPTIONS could hide the program's own. */
+static bool forbids_script(const char *word) {
+    static const char names[][24] = {"permission", "permission-audit", "policy",         "config-file",           "default-config-file",
+                                     "sea-config", "build-sea",        "build-snapshot", "build-snapshot-config", "snapshot-blob", "run"};
     for (size_t n = 0; n < COUNT(names); n++)
-        if (!strcmp(plain, names[n])) return true;
+        if (is_option(word, names[n])) return true;
     return false;
 }
 
-/* Node follows these options even after the name of the script. */
-static bool is_env_file(const char *previous, const char *option) {
-    return !strncmp(option, "--env-file", 10) && forbids_script(previous, option);
-}
+static bool do_arguments_allow_script(const char *all, size_t size) {
+    bool is_of_node = true;
+    const char *previous = "";
+    for (const char *word = all + strlen(all) + 1; word < all + size && strcmp(word, "--"); word += strlen(word) + 1) {
+        /* Only Node knows which options take a value, so a word after any of them may be one. */
+        bool may_be_value = previous[0] == '-' && !strchr(previous, '=');
+        is_of_node &= word[0] == '-' || may_be_value;
+        if (is_of_node && forbids_script(word)) return false;
 
-/* node.cjs takes itself out of NODE_OPTIONS again. Coverage reports leave it out, because it is in node_modules. */
-static void require_script(void) {
-    const char *own = getenv("NODE_OPTIONS");
-    if (own && strstr(own, home)) return;
-    for (const char *option = own; option && (option = strstr(option, "--")); option += 2)
-        if (forbids_script("", option)) return;
-    if (!node_api_symbol_for || any_option(forbids_script, false) || any_option(is_env_file, true)) return;
-
-    char *all;
-    if (asprintf(&all, "--require=%s/" BUILD "/node_modules/node.cjs%s%s", home, own ? " " : "", own ? own : "") < 0) return;
-    setenv("NODE_OPTIONS", all, 1);
-    free(all);
+        /* Node follows these two options even after the name of the script. */
+        if (is_option(word, "env-file") || is_option(word, "env-file-if-exists")) {
+            const char *equals = strchr(word, '=');
+            if (may_set_options(equals ? equals + 1 : word + strlen(word) + 1)) return false;
+        }
+        previous = word;
+    }
+    return true;
 }
 
 void start_node(void) {
-    if (!napi_create_external_arraybuffer || !program_is("node")) return;
-    wrap_openssl();
-    require_script();
+    if (!_ZN4node5StartEiPPc || !napi_module_register || !node_api_symbol_for || !is_named_node()) return;
+    napi_module_register(&counter_module);
+
+    const char *own = getenv("NODE_OPTIONS");
+    if (own && strstr(own, home)) return;
+    for (const char *word = own; word && (word = strstr(word, "--")); word += 2)
+        if (forbids_script(word)) return;
+
+    /* musl passes no arguments to a constructor. */
+    size_t size;
+    char *arguments = read_file("/proc/self/cmdline", &size);
+    bool is_allowed = arguments && do_arguments_allow_script(arguments, size);
+    free(arguments);
+    if (!is_allowed) return;
+
+    /* node.cjs takes itself out of NODE_OPTIONS again. */
+    char *all;
+    if (asprintf(&all, "--require=%s/node_modules/node.cjs%s%s", home, own ? " " : "", own ? own : "") < 0) return;
+    setenv("NODE_OPTIONS", all, 1);
+    free(all);
 }

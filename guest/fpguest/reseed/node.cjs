@@ -6,6 +6,7 @@ const option = `--require=${__filename}`;
 const options = process.env.NODE_OPTIONS;
 if (options === option) delete process.env.NODE_OPTIONS;
 else if (options?.startsWith(`${option} `)) process.env.NODE_OPTIONS = options.slice(option.length + 1);
+if (process.execArgv[0] === option) process.execArgv.shift();
 delete require.cache[__filename];
 
 /** Loads a module without the hooks that the program may add later. @type {(name: string) => any} */
@@ -95,31 +96,57 @@ function afterLoading(actions) {
 
 /** @param {Int32Array} generation */
 function coverCrypto(generation) {
-  const coverModule = () => {
-    const crypto = load("node:crypto");
-    coverBuffer(generation, crypto, "randomUUID", 128);
-    coverBuffer(generation, crypto, "randomInt", 1024, 2);
-    // Each load updates the names that `import` sees.
-    load("node:crypto");
-  };
-  const coverWeb = () => coverBuffer(generation, Object.getPrototypeOf(load("node:crypto").webcrypto), "randomUUID", 128);
-  afterLoading(new Map().set("crypto", coverModule).set("internal/crypto/webcrypto", coverWeb));
+  const crypto = load("node:crypto");
+  coverBuffer(generation, crypto, "randomUUID", 128);
+  if (crypto.randomUUIDv7) coverBuffer(generation, crypto, "randomUUIDv7", 128);
+  coverBuffer(generation, crypto, "randomInt", 1024, 2);
+  // Each load updates the names that `import` sees.
+  load("node:crypto");
 }
 
-/** Returns the counter, unless the program may not load addons. @returns {Int32Array | undefined} */
+/** @param {Int32Array} generation */
+function coverWebCrypto(generation) {
+  coverBuffer(generation, Object.getPrototypeOf(load("node:crypto").webcrypto), "randomUUID", 128);
+}
+
+/** A worker inherits this script, unless it has an `execArgv` or an `env` of its own. Then the script is added to that. */
+function coverWorkers() {
+  const threads = load("node:worker_threads");
+  /** @param {any} given */
+  const withScript = (given) => {
+    // Under the permission model, the worker may be unable to read the script.
+    if (/permission|policy/.test(`${given?.execArgv} ${given?.env?.NODE_OPTIONS}`)) return given;
+    if (Array.isArray(given?.execArgv)) return { __proto__: given, execArgv: [option, ...given.execArgv] };
+    if (typeof given?.env !== "object" || !given.env) return given;
+    const env = { ...given.env };
+    env.NODE_OPTIONS = "NODE_OPTIONS" in env ? `${option} ${env.NODE_OPTIONS}` : option;
+    return { __proto__: given, env };
+  };
+
+  threads.Worker = new Proxy(threads.Worker, {
+    construct: (target, [file, given], subclass) => Reflect.construct(target, [file, withScript(given)], subclass),
+  });
+  threads.Worker.prototype.constructor = threads.Worker;
+  load("node:worker_threads");
+}
+
+/** Returns the counter, if node.c has registered it. @returns {Int32Array | undefined} */
 function mapCounter() {
-  const addon = { exports: {} };
   try {
-    process.dlopen(addon, `${__dirname}/../reseed.so`);
+    const buffer = /** @type {any} */ (process)._linkedBinding("forkypig_reseed");
+    return buffer instanceof ArrayBuffer ? new Int32Array(buffer) : undefined;
   } catch {
     return undefined;
   }
-  return addon.exports instanceof ArrayBuffer ? new Int32Array(addon.exports) : undefined;
 }
 
 const major = Number.parseInt(process.versions.node, 10);
 const counter = major >= 18 && major <= 26 ? mapCounter() : undefined;
 if (counter) {
   if (!/random[-_]seed|predictable/.test(process.execArgv.join())) coverMathRandom(counter);
-  if (process.versions.openssl) coverCrypto(counter);
+  const actions = new Map().set("worker_threads", coverWorkers);
+  if (process.versions.openssl) {
+    actions.set("crypto", () => coverCrypto(counter)).set("internal/crypto/webcrypto", () => coverWebCrypto(counter));
+  }
+  afterLoading(actions);
 }

@@ -80,8 +80,7 @@ static bool document(Method *method, Object original) {
     return is_done;
 }
 
-/* Takes the reference to `value`, which is null after an error. */
-static bool set(Object owner, const char *name, Object value) {
+bool set(Object owner, const char *name, Object value) {
     bool is_set = value && !PyObject_SetAttrString(owner, name, value);
     Py_DecRef(value);
     return is_set;
@@ -94,14 +93,17 @@ static bool find_originals(Object module) {
         if (!originals[n] || (n <= GETRANDBITS && PyCFunction_GetFlags(originals[n]) != methods[n].flags)) return false;
     }
 
-    generator = PyCFunction_GetSelf(originals[RANDOM]);
+    Object self = PyCFunction_GetSelf(originals[RANDOM]);
+    if (self != PyCFunction_GetSelf(originals[GETRANDBITS])) return false;
+    generator = self;
     real_random = PyCFunction_GetFunction(originals[RANDOM]);
     real_getrandbits = PyCFunction_GetFunction(originals[GETRANDBITS]);
-    return generator && generator == PyCFunction_GetSelf(originals[GETRANDBITS]);
+    return generator;
 }
 
 void wrap_random(Object module) {
-    if (!find_originals(module)) return;
+    /* The wrappers can serve only one generator, so a second import of the module is left alone. */
+    if (generator || !find_originals(module)) return;
     /* The VM may have been forked during the import, after the module had seeded itself. */
     seen = first_generation;
     Object type = PyObject_Type(generator);

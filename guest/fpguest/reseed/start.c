@@ -1,6 +1,7 @@
-/* Maps the counter when a program starts, and finds out which program that is. */
+/* Maps the counter when a program starts, and prepares the runtimes that the library knows. */
 #include "library.h"
 
+#include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <stdlib.h>
@@ -9,42 +10,12 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#pragma weak dlsym
+
 const volatile uint32_t *generation;
 uint32_t first_generation;
 const char *home;
-
-bool program_is(const char *prefix) {
-    char path[1024];
-    ssize_t size = readlink("/proc/self/exe", path, sizeof path - 1);
-    if (size <= 0) return false;
-    path[size] = 0;
-
-    const char *name = strrchr(path, '/');
-    return name && !strncmp(name + 1, prefix, strlen(prefix));
-}
-
-/* Reads /proc, because musl passes no arguments to a constructor. */
-bool any_option(bool (*matches)(const char *previous, const char *argument), bool also_of_script) {
-    char all[32768];
-    int file = open("/proc/self/cmdline", O_RDONLY | O_CLOEXEC);
-    if (file < 0) return true;
-    ssize_t size = read(file, all, sizeof all - 1);
-    close(file);
-    if (size <= 0) return true;
-    all[size] = 0;
-
-    const char *previous = "";
-    for (const char *argument = all + strlen(all) + 1; argument < all + size; argument += strlen(argument) + 1) {
-        /* Only the interpreter knows which options take a value, so a word after any of them may be one. */
-        bool may_be_value = previous[0] == '-' && !strchr(previous, '=');
-        if (!strcmp(argument, "--") || (argument[0] != '-' && !may_be_value && !also_of_script)) return false;
-        if (matches(previous, argument)) return true;
-        /* These end Python's options. */
-        if (program_is("python") && (!strcmp(argument, "-m") || !strcmp(argument, "-c"))) return false;
-        previous = argument;
-    }
-    return size == sizeof all - 1 && !also_of_script;
-}
+int (*next_getpid)(void), (*next_chroot)(const char *);
 
 static bool map_counter(const char *directory, const char *path) {
     int file = open(path, O_RDONLY | O_CLOEXEC);
@@ -59,15 +30,19 @@ static bool map_counter(const char *directory, const char *path) {
     return true;
 }
 
-/* The counter is mapped now, because the program may later change its root or forbid itself to open files. */
+/* All of this happens now, because the program may later change its root, forbid itself to open files, or call one of
+ * our exports in a signal handler. */
 __attribute__((constructor)) static void start(void) {
-    bool is_privileged = getauxval(AT_SECURE);
-    const char *setting = is_privileged ? NULL : getenv("FORKYPIG_RESEED");
-    if (setting && !strcmp(setting, "off")) return;
+    if (dlsym) {
+        next_getpid = dlsym(RTLD_NEXT, "getpid");
+        next_chroot = dlsym(RTLD_NEXT, "chroot");
+    }
 
     int saved = errno;
-    bool is_mapped = map_counter(GUEST_HOME, GUEST_HOME "/generation") ||
-                     map_counter(CONTAINER_HOME, CONTAINER_HOME "/generation");
+    bool is_privileged = getauxval(AT_SECURE);
+    const char *setting = is_privileged ? NULL : getenv("FORKYPIG_RESEED");
+    bool is_mapped = (!setting || strcmp(setting, "off")) && (map_counter(IN_DEV "/reseed", IN_DEV "/reseed/generation") ||
+                                                              map_counter(IN_RUN "/reseed", IN_RUN "/reseed/generation"));
     if (is_mapped && !is_privileged) {
         start_python();
         start_node();

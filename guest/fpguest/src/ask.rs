@@ -16,9 +16,12 @@ use fp_guest::{
 };
 use serde_json::Value;
 
-use crate::agent::{
-    self,
-    local::{Ask, SOCKET},
+use crate::{
+    agent::{
+        self,
+        local::{Ask, SOCKET},
+    },
+    state_directory,
 };
 
 /// How long to wait for an agent that has not started yet.
@@ -122,7 +125,8 @@ fn send(ask: &Ask) -> io::Result<BufReader<UnixStream>> {
 fn connect() -> io::Result<UnixStream> {
     let begun = Instant::now();
     loop {
-        match UnixStream::connect(SOCKET) {
+        let socket = state_directory::file(SOCKET);
+        match UnixStream::connect(&socket) {
             Err(error)
                 if begun.elapsed() < TIMEOUT
                     && matches!(
@@ -133,8 +137,9 @@ fn connect() -> io::Result<UnixStream> {
                 std::thread::sleep(PAUSE);
             }
             other => {
-                return other
-                    .map_err(|error| io::Error::new(error.kind(), format!("{SOCKET}: {error}")));
+                return other.map_err(|error| {
+                    io::Error::new(error.kind(), format!("{}: {error}", socket.display()))
+                });
             }
         }
     }

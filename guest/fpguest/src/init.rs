@@ -45,7 +45,7 @@ pub fn run() -> ExitCode {
     }
     let signals = Signals::block();
     let system = System::find();
-    mounts::all(system.run, system.is_container);
+    mounts::all(system.is_container);
     start::raise_limits();
     start::take_console();
     // Ctrl-Alt-Del then sends a signal to this process instead of resetting the machine.

@@ -10,6 +10,7 @@ mod mirror_server;
 mod options;
 mod record;
 mod sftp;
+mod state_directory;
 mod survey;
 mod tree_server;
 mod volumes;

@@ -19,8 +19,8 @@ use serde_json::json;
 const PROGRAMS: &str = "tests/tests/guests/reseeding";
 /// Starts the programs as users do: under `sudo`, without an environment, and as a service.
 const START: &str = "cd /reseeding; exec >/tmp/log 2>&1
-    sudo -u nobody python3 draw.py 7001 --env dev & env -i /usr/bin/python3 draw.py 7002 seeded &
-    until systemd-run node --heapsnapshot-signal=SIGUSR2 /reseeding/draw.mjs 7003 --run-id 7 --retry-policy=none; do sleep 1; done";
+    sudo -u nobody python3 -X dev draw.py 7001 --env dev & env -i /usr/bin/python3 draw.py 7002 seeded &
+    until systemd-run -p PrivateDevices=yes node --no-addons --heapsnapshot-signal=SIGUSR2 /reseeding/draw.mjs 7003 --run-id 7 --retry-policy=none; do sleep 1; done";
 const DRAW: &str = "echo /dev/hwrng $(head -c 8 /dev/hwrng | od -An -tx8); echo /dev/urandom $(head -c 8 /dev/urandom | od -An -tx8)
     for port in 7001 7002 7003; do bash -c \"cat </dev/tcp/127.0.0.1/$port\" || exit; done";
 
@@ -174,6 +174,32 @@ fn the_library_is_loaded_unless_it_is_off_and_leaves_the_image_alone() -> anyhow
     ready(&cluster, 1, "v")?;
     assert_eq!(shell(&cluster, 1, "v", "cat /etc/ld.so.preload")?, own);
     assert!(has_library("v", "")?);
+    Ok(())
+}
+
+#[test]
+fn the_library_and_the_socket_survive_a_cleanup() -> anyhow::Result<()> {
+    const HAS_LIBRARY: &str = "env -i /bin/bash -c '[[ $(</proc/$$/maps) == */reseed.so* ]]'";
+    let cluster = with_small_image()?;
+    fp(&cluster, "vm create v --image small --wait")?;
+    let run = |script: &str| shell(&cluster, 1, "v", &format!("set -e; {script}"));
+
+    for cleanup in ["rm -rf /run/*", "rm -rf /run"] {
+        run(&format!(
+            "{cleanup}; {HAS_LIBRARY}; /dev/.forkypig/fpguest identity"
+        ))?;
+        run("test -S /run/forkypig/agent.sock")?;
+    }
+
+    run(": >/etc/ld.so.preload; until test -s /etc/ld.so.preload; do sleep 0.1; done")?;
+    run(HAS_LIBRARY)?;
+    for removal in [
+        "rm /etc/ld.so.preload",
+        "touch /tmp/empty; mv /tmp/empty /etc/ld.so.preload",
+    ] {
+        run(removal)?;
+        run(HAS_LIBRARY)?;
+    }
     Ok(())
 }
 

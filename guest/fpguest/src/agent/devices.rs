@@ -18,12 +18,13 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::settle::{self, StepError};
+use super::hooks::{self, HookError};
+use crate::state_directory;
 
 const ATTACH_HOOKS: &str = "/etc/forkypig/attach.d";
 const DETACH_HOOKS: &str = "/etc/forkypig/detach.d";
 /// Exists from the hooks for attaching until those for detaching, so that a repeated request runs no hook again.
-const ATTACHED: &str = "/run/forkypig/attached";
+const ATTACHED: &str = "attached";
 /// Time limit for the kernel to find the devices.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(100);
@@ -31,7 +32,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug, thiserror::Error)]
 enum DeviceError {
     #[error("hook {}: {}", .0.display(), .1)]
-    Hook(PathBuf, StepError),
+    Hook(PathBuf, HookError),
     #[error("{0}; end that with a hook in {DETACH_HOOKS}")]
     InUse(InUse),
     #[error("the guest's kernel has not found the device: it needs ACPI PCI hotplug")]
@@ -73,17 +74,19 @@ async fn attach(ports: &[PathBuf], identity: &Identity) -> Result<(), DeviceErro
         }
         sleep(PAUSE).await;
     }
-    if fs::exists(ATTACHED)? {
+    let attached = state_directory::file(ATTACHED);
+    if fs::exists(&attached)? {
         return Ok(());
     }
-    fs::write(ATTACHED, [])?;
+    fs::write(attached, [])?;
     run_hooks(ATTACH_HOOKS, ports, identity).await
 }
 
 async fn detach(ports: &[PathBuf], identity: &Identity) -> Result<(), DeviceError> {
     // The host attaches the devices again after a refusal. The hooks for that undo what these hooks did until then.
-    if fs::exists(ATTACHED)? {
-        fs::remove_file(ATTACHED)?;
+    let attached = state_directory::file(ATTACHED);
+    if fs::exists(&attached)? {
+        fs::remove_file(attached)?;
     }
     run_hooks(DETACH_HOOKS, ports, identity).await?;
     for port in ports {
@@ -115,8 +118,8 @@ async fn run_hooks(
     identity: &Identity,
 ) -> Result<(), DeviceError> {
     let addresses = addresses(ports)?;
-    for hook in settle::hooks(Path::new(folder))? {
-        let ran = settle::run(&hook, &addresses, identity).await;
+    for hook in hooks::list(Path::new(folder))? {
+        let ran = hooks::run(&hook, &addresses, identity).await;
         ran.map_err(|error| DeviceError::Hook(hook, error))?;
     }
     Ok(())

@@ -14,9 +14,10 @@ use fp_guest::container::Config;
 use tokio::{process::Command, time::sleep};
 
 use super::{identity::Root, users::User};
+use crate::state_directory;
 
-/// The user's script while it runs. In memory, because it may contain secrets.
-const SCRIPT: &str = "run/forkypig/user-data";
+/// The user's script while it runs. In the state directory, because it may contain secrets.
+const SCRIPT: &str = "user-data";
 /// The script's output.
 const LOG: &str = "/var/log/forkypig-user-data.log";
 /// Pause between two looks for cloud-init's result.
@@ -104,7 +105,7 @@ pub async fn run_script(root: &Root, text: &str) -> io::Result<()> {
             "without cloud-init, it must begin with #!, and all settings together must be smaller than 60 KiB",
         ));
     }
-    let script = root.file(SCRIPT);
+    let script = root.file(state_directory::find()).join(SCRIPT);
     append(&script, 0o700)?.write_all(text.as_bytes())?;
     fs::create_dir_all(root.file("var/log"))?;
     let log = append(&root.file(LOG), 0o600)?;

@@ -11,7 +11,7 @@ mod root;
 use std::{
     fs::{self, File},
     io,
-    os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _},
+    os::unix::fs::{FileExt as _, MetadataExt as _},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -35,16 +35,15 @@ pub use self::{
     root::Root,
 };
 use super::{kernel::Card, reseed::Generators};
+use crate::state_directory;
 
 /// The clock is set if it differs from the host's clock by at least this much.
 const MIN_CLOCK_ERROR: Duration = Duration::from_millis(1);
-/// The folder with the state that a restarted agent needs.
-const STATE: &str = "run/forkypig";
-/// The file in [`STATE`] that contains the guest's incarnation.
+/// The file in the state directory that contains the guest's incarnation.
 const INCARNATION: &str = "incarnation";
-/// The file in [`STATE`] that contains the last incarnation whose follow-up steps are complete.
+/// The file in the state directory that contains the last incarnation whose follow-up steps are complete.
 const SETTLED: &str = "settled";
-/// The file in [`STATE`] that is mounted over `/etc/machine-id`.
+/// The file in the state directory that is mounted over `/etc/machine-id`.
 const MACHINE_ID: &str = "machine-id";
 
 /// Open files and other state for applying identities. Everything is opened once and inherited by
@@ -129,7 +128,7 @@ impl Tools {
 
     /// Opens what is not on the disk, so that the VMs of a starter inherit it.
     pub fn open_ahead(&mut self) -> io::Result<()> {
-        let folder = state_folder(&self.root)?;
+        let folder = self.root.file(state_directory::find());
         self.machine_id = Some(open_for_rewriting(&folder.join(MACHINE_ID))?);
         self.incarnation = Some(open_for_rewriting(&folder.join(INCARNATION))?);
 
@@ -152,7 +151,7 @@ impl Tools {
         let file = match &self.machine_id {
             Some(file) => file,
             None => {
-                let source = state_folder(&self.root)?.join(MACHINE_ID);
+                let source = state_file(&self.root, MACHINE_ID);
                 self.machine_id.insert(open_for_rewriting(&source)?)
             }
         };
@@ -162,7 +161,7 @@ impl Tools {
         let written = file.metadata()?;
         if (written.dev(), written.ino()) != (visible.dev(), visible.ino()) {
             // The file is not mounted yet, or systemd has removed the mount while booting.
-            rustix::mount::mount_bind(state_folder(&self.root)?.join(MACHINE_ID), &path)?;
+            rustix::mount::mount_bind(state_file(&self.root, MACHINE_ID), &path)?;
         }
         Ok(())
     }
@@ -228,18 +227,18 @@ impl Tools {
     }
 }
 
-/// Writes the first line of the file `name` in [`STATE`], which stays open in `file`. The rest of a longer previous line
+/// Writes the first line of the file `name` in the state directory, which stays open in `file`. The rest of a longer previous line
 /// may follow it.
 fn store_line(file: &mut Option<File>, root: &Root, name: &str, line: &str) -> io::Result<()> {
     let file = match file {
         Some(file) => file,
-        None => file.insert(open_for_rewriting(&state_folder(root)?.join(name))?),
+        None => file.insert(open_for_rewriting(&state_file(root, name))?),
     };
     file.write_all_at([line, "\n"].concat().as_bytes(), 0)
 }
 
 fn stored_line(root: &Root, name: &str) -> Option<String> {
-    let text = fs::read_to_string(root.file(STATE).join(name)).ok()?;
+    let text = fs::read_to_string(state_file(root, name)).ok()?;
     text.lines().next().map(str::to_owned)
 }
 
@@ -285,13 +284,8 @@ pub fn clock_ns() -> u64 {
     u64::try_from(now.tv_sec).unwrap_or_default() * 1_000_000_000 + now.tv_nsec as u64
 }
 
-/// Creates and returns the folder for the agent's state. The folder is in memory: forks inherit it,
-/// and a boot clears it.
-fn state_folder(root: &Root) -> io::Result<PathBuf> {
-    let folder = root.file(STATE);
-    fs::create_dir_all(&folder)?;
-    fs::set_permissions(&folder, fs::Permissions::from_mode(0o755))?;
-    Ok(folder)
+fn state_file(root: &Root, name: &str) -> PathBuf {
+    root.file(state_directory::find()).join(name)
 }
 
 /// Returns the stored incarnation, or `None` if no identity was applied since the boot.
@@ -322,6 +316,7 @@ mod tests {
     #[test]
     fn a_restarted_agent_knows_the_stored_incarnation() {
         let (_folder, root) = temporary();
+        fs::create_dir_all(root.file(state_directory::find())).unwrap();
         assert_eq!(remembered_incarnation(&root), None);
         let mut tools = Tools {
             root: root.clone(),

@@ -11,9 +11,10 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statfs, statx};
 
 use self::layer_disk::AppLayerDisk;
 pub use self::stack::load_module;
+use crate::state_directory;
 
 /// Lists the mounts for an agent that is restarted.
-const RECORD: &str = "/run/forkypig/mounts";
+const RECORD: &str = "mounts";
 const EROFS_MAGIC: libc::c_long = 0xe0f5_e1e2;
 
 /// Why layers are not as they should be.
@@ -42,7 +43,7 @@ pub struct AppLayers {
 impl AppLayers {
     /// Returns the layers that an earlier agent has mounted in this boot.
     pub fn remembered() -> Self {
-        let record = fs::read(RECORD).unwrap_or_default();
+        let record = fs::read(state_directory::file(RECORD)).unwrap_or_default();
         Self {
             mounted: Mounts::decode(&*record).unwrap_or_default(),
             layer_disk: None,
@@ -103,7 +104,10 @@ impl AppLayers {
         changed.map_err(|error| AppLayerError::At(path.to_owned(), error))?;
         self.mounted.all.retain(|old| old.path != path);
         self.mounted.all.extend(to.cloned());
-        Ok(fs::write(RECORD, self.mounted.encode_to_vec())?)
+        Ok(fs::write(
+            state_directory::file(RECORD),
+            self.mounted.encode_to_vec(),
+        )?)
     }
 
     fn layer_disk(&mut self) -> Result<&AppLayerDisk, AppLayerError> {

@@ -1,8 +1,13 @@
-//! The socket for programs in the guest: [`SOCKET`]. Each request and each answer is one line with
+//! The socket for programs in the guest: `/run/forkypig/agent.sock`. Each request and each answer is one line with
 //! a JSON object; see `docs/guest-socket.md`. A program that requests a fork gets an answer in the
 //! parent and in each child, as with fork(2).
 
-use std::{fs, io, os::unix::fs::PermissionsExt as _, path::Path, sync::Arc};
+use std::{
+    fs, io,
+    os::unix::fs::{PermissionsExt as _, symlink},
+    path::Path,
+    sync::Arc,
+};
 
 use fp_guest::channel::{
     message::{
@@ -22,10 +27,10 @@ use tokio::{
 };
 
 use super::{secrets, shared::Agent};
+use crate::state_directory;
 
-/// The path of the socket. Only root has access, because programs can fork and end the VM through
-/// it.
-pub const SOCKET: &str = "/run/forkypig/agent.sock";
+/// The name of the socket. Only root has access, because programs can fork and end the VM through it.
+pub const SOCKET: &str = "agent.sock";
 /// The longest request in bytes.
 const MAX_REQUEST: u64 = 64 << 10;
 /// Number of characters that are sent of a step's description. The host keeps fewer.
@@ -82,20 +87,27 @@ pub enum Ask {
     Watch,
 }
 
+/// Gives the socket its documented path, unless it has that.
+pub(super) fn link_socket() -> io::Result<()> {
+    let socket = state_directory::file(SOCKET);
+    let link = Path::new(state_directory::PUBLIC).join(SOCKET);
+    if link == socket || link.read_link().is_ok_and(|target| target == socket) {
+        return Ok(());
+    }
+
+    fs::create_dir_all(state_directory::PUBLIC)?;
+    let _may_be_missing = fs::remove_file(&link);
+    symlink(socket, link)
+}
+
 /// Starts to serve programs.
 ///
 /// # Errors
 /// Fails if the socket cannot be created.
 pub(super) fn listen(agent: &Arc<Agent>) -> io::Result<()> {
-    let path = Path::new(SOCKET);
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)?;
-    }
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let listener = UnixListener::bind(path)?;
+    let path = state_directory::file(SOCKET);
+    let _may_be_missing = fs::remove_file(&path);
+    let listener = UnixListener::bind(&path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
     let agent = Arc::clone(agent);
     tokio::spawn(async move {

@@ -9,6 +9,7 @@ mod files;
 mod first_boot;
 mod forward;
 mod grow;
+mod hooks;
 mod identity;
 mod inspect;
 pub mod kernel;
@@ -64,6 +65,7 @@ use self::{
     starter::Starter,
     volumes::Volumes,
 };
+use crate::state_directory;
 
 /// Returns whether the agent should run in this guest.
 pub fn is_wanted() -> bool {
@@ -93,6 +95,7 @@ pub fn run() -> io::Result<()> {
         eprintln!("fpguest agent: the kernel may kill this agent when memory is short: {error}");
     }
     drop(runtime.spawn_blocking(|| ()));
+    state_directory::create()?;
     let failed_growth = grow::at_boot();
     runtime.block_on(async {
         let agent = Arc::new(Agent::new(Root::default()));
@@ -102,6 +105,7 @@ pub fn run() -> io::Result<()> {
         agent.me().failed_size = size::at_boot();
         agent.me().layers = layers::AppLayers::remembered();
         local::listen(&agent)?;
+        restore_links();
         let port = find_port().await?;
         let starter = starter::is_waiting().then(|| prepare_starter(&agent));
         tokio::spawn(exit_after_programs(signal(SignalKind::terminate())?));
@@ -119,6 +123,21 @@ fn prepare_reseeding(agent: &Agent) -> io::Result<()> {
         return Ok(());
     }
     generators.cover_programs()
+}
+
+/// Creates the links that lead programs to the state directory. The previous command may have deleted them, as with
+/// `rm -rf /run/*`.
+pub fn restore_links() {
+    if starter::is_waiting() {
+        return;
+    }
+    for result in [local::link_socket(), reseed::preload::restore_link()] {
+        if let Err(error) = result
+            && error.kind() != io::ErrorKind::ReadOnlyFilesystem
+        {
+            eprintln!("fpguest agent: cannot link to the agent's files: {error}");
+        }
+    }
 }
 
 /// Ends the agent after SIGTERM. In a shutdown, systemd sends that to the agent's programs at the same time, and SIGPIPE
@@ -212,6 +231,7 @@ fn become_vm(agent: &Arc<Agent>, starter: &Starter, frame: &Frame) -> io::Result
     if let Some(failed) = Failed::of("reseed", covered) {
         agent.me().failed_reseed = Some(failed);
     }
+    restore_links();
     take_identity(agent, &hello, identity);
 
     starter.start_entrypoint()
@@ -244,7 +264,7 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
     let was_forked = match &hello.identity {
         Some(identity) if is_compatible => take_identity(agent, &hello, identity),
         Some(_) => false,
-        // This is a fork that the host only resizes and captures.
+        // This is a copy that only writes its cache to the disk.
         None => true,
     };
 
@@ -266,6 +286,7 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
     }
 
     let me = agent.me();
+    let identity = hello.identity.as_ref();
     let (incarnation, failed) = me.identity_applied.clone().unwrap_or_default();
     let welcome = Welcome {
         version: if is_compatible { version } else { 0 },
@@ -284,6 +305,10 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
         disk_bytes: grow::known_disk_bytes(),
         follows_steps: true,
         takes_masks: true,
+        has_hooks: Some(
+            !me.settled
+                && identity.is_some_and(|identity| hooks::are_awaited(&agent.root, identity)),
+        ),
     };
     let answer = Frame {
         session: frame.session,
@@ -438,6 +463,7 @@ async fn settle(agent: Arc<Agent>, identity: Arc<Identity>, word: oneshot::Recei
         return;
     };
     let wants_keys = agent.me().wants_host_keys;
+    restore_links();
     let mut failed = settle::settle(&agent.root, &identity, wants_keys, word).await;
     let remembered = agent.me().tools.remember_settled(&identity.incarnation);
     failed.extend(Failed::of("settled", remembered));
@@ -507,6 +533,10 @@ async fn answer(agent: Arc<Agent>, stream: Stream, request: Bytes) {
     };
     let identity = agent.identity.borrow().clone().unwrap_or_default();
     let step = agent.steps.enter(step);
+    if let Some(request::What::Exec(_) | request::What::Sandbox(_)) = what {
+        restore_links();
+    }
+
     match what {
         Some(request::What::Exec(exec)) => exec::run(agent, stream, exec, step.clone()).await,
         Some(request::What::AwaitStep(asked)) => agent.steps.report_end(&asked.step, stream).await,

@@ -94,11 +94,9 @@ impl Starter {
         pivot_root(NEW_ROOT, NEW_ROOT)?;
         fchdir(&self.old_root)?;
 
-        fs::create_dir_all("/run/forkypig")?;
         for (from, to) in [
             ("dev", "/dev"),
             ("sys", "/sys"),
-            ("run/forkypig", "/run/forkypig"),
             ("proc", PARKED_PROC),
             ("proc", "/proc"),
             (PARKED_PROC, "/proc"),

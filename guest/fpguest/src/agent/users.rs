@@ -57,12 +57,11 @@ impl User {
             .env_clear()
             .envs(self.variables(container))
             .current_dir(self.folder(container));
-        let own = container.and_then(|config| {
-            config
-                .variables()
-                .find(|(name, _)| *name == preload::VARIABLE)
-        });
-        if let Some(libraries) = preload::variable(own.map_or("", |(_, value)| value)) {
+        let value_of = |wanted: &str| {
+            let mut variables = container?.variables();
+            variables.find_map(|(name, value)| (name == wanted).then_some(value.as_bytes()))
+        };
+        if let Some(libraries) = preload::variable(value_of) {
             command.env(preload::VARIABLE, libraries);
         }
         kernel::as_ordinary_process(&mut command);

@@ -24,9 +24,12 @@ use fp_guest::{
 use tokio::time::sleep;
 
 use super::layers::load_module;
-use crate::volumes::{
-    control::{self, Applied, Desired, SOCKET},
-    cover,
+use crate::{
+    state_directory,
+    volumes::{
+        control::{self, Applied, Desired, SOCKET},
+        cover,
+    },
 };
 
 /// Time limit for the client's answer. Mounting does not need the volume's server.
@@ -65,7 +68,7 @@ impl Volumes {
 
     /// True if a client was ever started in this boot.
     pub fn has_client() -> bool {
-        Path::new(SOCKET).exists()
+        state_directory::file(SOCKET).exists()
     }
 
     fn replace(&self, mounted: Option<Desired>) -> Option<Desired> {
@@ -105,7 +108,7 @@ impl Volumes {
     }
 
     fn tell_client(&self, desired: &Desired) -> Result<Vec<String>, VolumeError> {
-        let mut client = match UnixStream::connect(SOCKET) {
+        let mut client = match UnixStream::connect(state_directory::file(SOCKET)) {
             Ok(client) => client,
             Err(_) if desired.all.is_empty() => {
                 cover::remove_except(&[])?;
@@ -129,9 +132,10 @@ impl Volumes {
         wait_for_port()?;
         load_fuse()?;
 
-        let _may_be_missing = fs::remove_file(SOCKET);
-        let listener = UnixListener::bind(SOCKET)?;
-        fs::set_permissions(SOCKET, Permissions::from_mode(0o600))?;
+        let socket = state_directory::file(SOCKET);
+        let _may_be_missing = fs::remove_file(&socket);
+        let listener = UnixListener::bind(&socket)?;
+        fs::set_permissions(&socket, Permissions::from_mode(0o600))?;
         let mut client = tokio::process::Command::new("/proc/self/exe")
             .arg0("fpguest")
             .arg("volumes")
@@ -150,7 +154,7 @@ impl Volumes {
                 eprintln!("fpguest agent: cannot mount the volumes again: {error}");
             }
         });
-        Ok(UnixStream::connect(SOCKET)?)
+        Ok(UnixStream::connect(socket)?)
     }
 }
 

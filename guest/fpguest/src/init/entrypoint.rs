@@ -4,11 +4,11 @@
 //!
 //! The program's terminal is the VM's console, so an image whose command is a shell keeps running.
 
-use std::{fs, io, os::unix::process::CommandExt as _, path::Path, process::exit};
+use std::{fs, io, os::unix::process::CommandExt as _, process::exit};
 
 use fp_guest::container::Config;
 use rustix::{
-    mount::{MountFlags, mount, mount_bind_recursive, mount_move},
+    mount::{MountFlags, mount, mount_bind_recursive},
     system::{RebootCommand, reboot},
     thread::set_current_timer_slack,
 };
@@ -20,7 +20,10 @@ use super::{
     start::{TERMINAL, open},
     sys::{START, Signals, lead_session},
 };
-use crate::agent::users::User;
+use crate::{
+    agent::{restore_links, users::User},
+    state_directory::{IN_DEV, IN_RUN},
+};
 
 /// Exit code for a program that cannot be started, as in a shell.
 const NOT_STARTED: i32 = 127;
@@ -92,13 +95,15 @@ fn start() -> io::Result<()> {
     Err(io::Error::other(format!("{program}: {error}")))
 }
 
-/// Puts `/run` into memory. systemd would do that, too, but hide the agent's folder.
+/// Puts `/run` into memory. systemd would do that, too, but hide the agent's links. The state directory becomes
+/// visible there, too.
 fn mount_run() -> io::Result<()> {
-    let new = Path::new("/dev/.forkypig/run");
-    fs::create_dir(new)?;
+    fs::create_dir_all("/run")?;
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
-    mount("tmpfs", new, "tmpfs", flags, c"mode=0755")?;
-    fs::create_dir(new.join("forkypig"))?;
-    mount_bind_recursive("/run/forkypig", new.join("forkypig"))?;
-    Ok(mount_move(new, "/run")?)
+    mount("tmpfs", "/run", "tmpfs", flags, c"mode=0755")?;
+
+    fs::create_dir(IN_RUN)?;
+    mount_bind_recursive(IN_DEV, IN_RUN)?;
+    restore_links();
+    Ok(())
 }

@@ -5,6 +5,7 @@ use std::{ffi::CStr, fs, os::unix::fs::MetadataExt as _, path::Path};
 use rustix::mount::{MountFlags, mount};
 
 use super::{start::or_log, sys::DATA};
+use crate::state_directory::IN_DEV;
 
 struct Mount {
     folder: &'static str,
@@ -54,21 +55,27 @@ const OF_CONTAINERS: [Mount; 2] = [
     of("/dev/mqueue", "mqueue", DATA, c""),
 ];
 
-/// Mounts the missing file systems, and one in memory at `run`.
-pub fn all(run: &'static str, is_container: bool) {
-    let more = is_container.then_some(OF_CONTAINERS).into_iter().flatten();
-    let run = of(
-        run,
-        "tmpfs",
-        MountFlags::NOSUID | MountFlags::NODEV,
-        c"mode=0755",
-    );
-    for Mount {
+/// A container image has files of its own in `/run`, so only the tiny image gets this.
+const OF_TINY: [Mount; 1] = [of(
+    "/run",
+    "tmpfs",
+    MountFlags::NOSUID.union(MountFlags::NODEV),
+    c"mode=0755",
+)];
+
+/// Mounts the missing file systems, and creates the agent's state directory.
+pub fn all(is_container: bool) {
+    let more: &[Mount] = if is_container {
+        &OF_CONTAINERS
+    } else {
+        &OF_TINY
+    };
+    for &Mount {
         folder,
         kind,
         flags,
         options,
-    } in MOUNTS.into_iter().chain([run]).chain(more)
+    } in MOUNTS.iter().chain(more)
     {
         if !is_mounted(Path::new(folder)) {
             // The folder may exist. If it cannot be created, mounting fails and reports the reason.
@@ -76,6 +83,7 @@ pub fn all(run: &'static str, is_container: bool) {
             or_log(folder, mount(kind, folder, kind, flags, options));
         }
     }
+    or_log(IN_DEV, fs::create_dir_all(IN_DEV));
 }
 
 /// Returns whether a file system is mounted at this folder.

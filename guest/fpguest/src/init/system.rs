@@ -9,8 +9,6 @@ pub struct System {
     pub program: &'static str,
     /// The start script.
     pub rc: &'static str,
-    /// The folder that is kept in memory. It contains the agent's socket and secrets.
-    pub run: &'static str,
     /// Whether the console belongs to an entry point. Otherwise a shell runs on it, after the start script.
     pub is_container: bool,
 }
@@ -18,15 +16,12 @@ pub struct System {
 const TINY: System = System {
     program: "/bin/fpguest",
     rc: "/etc/init.d/rc",
-    run: "/run",
     is_container: false,
 };
 
-/// A container image has files of its own in `/run`, and its entry point gets the console.
 const CONTAINER: System = System {
     program: container::PROGRAM,
     rc: "/dev/.forkypig/rc",
-    run: "/run/forkypig",
     is_container: true,
 };
 

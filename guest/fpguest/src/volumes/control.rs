@@ -8,7 +8,8 @@ use std::{
 use fp_guest::{channel::message::VolumeMount, volume::frame};
 use prost::Message;
 
-pub const SOCKET: &str = "/run/forkypig/volumes.sock";
+/// The name of the socket in the state directory.
+pub const SOCKET: &str = "volumes.sock";
 
 /// All volumes of the guest. The client sends one [`Applied`].
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -213,7 +213,13 @@ pub struct Welcome {
     /// The size of the root disk when its file system last grew, or at the boot. 0 if that is unknown.
     #[prost(uint64, tag = "16")]
     pub disk_bytes: u64,
+    /// Whether the follow-up steps include hooks of the image. An older agent does not say.
+    #[prost(bool, optional, tag = "21")]
+    pub has_hooks: Option<bool>,
 }
+
+/// The beginning of the name of each step that concerns a fork's hooks.
+pub const HOOK_STEP: &str = "hook";
 
 /// A step that failed while a guest applied its identity.
 #[derive(Clone, PartialEq, Message)]

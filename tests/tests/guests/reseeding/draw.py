@@ -5,6 +5,7 @@ import secrets
 import socket
 import ssl
 import sys
+import tempfile
 import uuid
 
 import numpy.random  # type: ignore
@@ -25,6 +26,7 @@ else:
         "random.random": random.random,
         "random.randrange": lambda: random.randrange(2 ** 64),
         "numpy.random.rand": numpy.random.rand,
+        "tempfile": tempfile.mktemp,
         "random.Random()": random.Random().random,
         "numpy.random.default_rng()": numpy.random.default_rng().random,
     }

@@ -15,9 +15,10 @@ use rustix::{
 };
 
 use super::layer_disk::AppLayerDisk;
+use crate::state_directory;
 
-/// Layers are mounted here until they are in their place.
-const STAGE: &str = "/run/forkypig/layers";
+/// Layers are mounted in this part of the state directory until they are in their place.
+const STAGE: &str = "layers";
 /// Has a folder with the guest's changes for each stack.
 const CHANGES: &str = "/var/lib/forkypig/layers";
 /// Folders with kernel modules in container images and in the tiny image, where the kernel cannot load them by itself.
@@ -34,7 +35,7 @@ impl Staged {
         flags: MountFlags,
         options: &str,
     ) -> io::Result<Self> {
-        let path = format!("{STAGE}/{name}");
+        let path = format!("{}/{STAGE}/{name}", state_directory::find());
         let options = CString::new(options)?;
         fs::create_dir_all(&path)?;
         match mount::mount(source, &path, kind, flags, options.as_c_str()) {

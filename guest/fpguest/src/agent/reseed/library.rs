@@ -15,6 +15,8 @@ use rustix::{
     mount::{MountFlags, mount},
 };
 
+/// The name of the directory, in the state directory.
+pub const DIRECTORY: &str = "reseed";
 /// The library, relative to the directory.
 pub const PATH: &str = "${PLATFORM}/reseed.so";
 /// A number of 32 bits, which programs map. It is raised in place, and never replaced or shortened.
@@ -22,18 +24,20 @@ pub const COUNTER: &str = "generation";
 /// Where AWS-LC looks for such a counter.
 pub const SYSGENID: &str = "/dev/sysgenid";
 
-const NODE_SCRIPT: &[u8] = include_bytes!("../../../reseed/node.cjs");
-const FILES: [(&str, &[u8]); 5] = [
+const FILES: [(&str, &[u8]); 4] = [
     (
         "glibc/reseed.so",
         include_bytes!(concat!(env!("OUT_DIR"), "/glibc.so")),
     ),
-    ("glibc/node_modules/node.cjs", NODE_SCRIPT),
     (
         "musl/reseed.so",
         include_bytes!(concat!(env!("OUT_DIR"), "/musl.so")),
     ),
-    ("musl/node_modules/node.cjs", NODE_SCRIPT),
+    // Coverage reports leave out what is in `node_modules`.
+    (
+        "node_modules/node.cjs",
+        include_bytes!("../../../reseed/node.cjs"),
+    ),
     // This one is empty. Without it, the loader of each 32-bit program would print an error.
     (
         "i386/reseed.so",
@@ -80,14 +84,7 @@ pub fn is_installed(home: &Path) -> bool {
 }
 
 pub fn fill(home: &Path) -> io::Result<()> {
-    for directory in [
-        "glibc",
-        "glibc/node_modules",
-        "musl",
-        "musl/node_modules",
-        "i386",
-        "bin",
-    ] {
+    for directory in ["glibc", "musl", "i386", "node_modules", "bin"] {
         create_directory(&home.join(directory))?;
     }
     for (name, content) in FILES {

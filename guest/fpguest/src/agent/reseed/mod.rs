@@ -14,7 +14,6 @@
 //! loader about it, and [`runc`] does that for the services of a Compose project. So no generator changes in the middle
 //! of a draw, and nobody has to find one in a program's memory.
 
-mod homes;
 mod library;
 pub mod precedence;
 pub mod preload;
@@ -26,12 +25,12 @@ use std::{
     fs::{self, File},
     io,
     os::unix::fs::{FileExt as _, OpenOptionsExt as _},
-    path::Path,
 };
 
 use rustix::io::Errno;
 
 use super::kernel;
+use crate::state_directory;
 
 /// The kernel and the driver of virtio-rng each keep up to 64 bytes of `/dev/hwrng`.
 const HARDWARE_BUFFERS: usize = 128;
@@ -56,7 +55,9 @@ pub struct Generators {
 impl Generators {
     /// Puts the library and the counter into memory, unless an earlier process of the agent has.
     pub fn install(&mut self) -> io::Result<()> {
-        self.counter = Some(library::install(Path::new(homes::IN_GUEST))?);
+        self.counter = Some(library::install(&state_directory::file(
+            library::DIRECTORY,
+        ))?);
         Ok(())
     }
 

@@ -4,9 +4,14 @@
 //! file is only a link to a list in memory, beside the library. On an exported disk or in a copy of `/etc`, the link
 //! leads nowhere, which the loader ignores.
 //!
-//! musl has no such file, and a file of the image's own is never changed. Programs then get the variable `LD_PRELOAD`.
+//! musl has no such file, and a file with entries of the image's own is never changed. Programs then get the variable `LD_PRELOAD`.
 
-use std::{fs, io, os::fd::OwnedFd, path::Path};
+use std::{
+    fs::{self, File},
+    io::{self, Write as _},
+    os::fd::OwnedFd,
+    path::{Path, PathBuf},
+};
 
 use rustix::{
     fs::inotify::{self, CreateFlags, WatchFlags},
@@ -14,47 +19,65 @@ use rustix::{
 };
 use tokio::io::{Interest, unix::AsyncFd};
 
-use super::{homes, library};
-use crate::agent::kernel;
+use super::library;
+use crate::{
+    agent::kernel,
+    state_directory::{self, IN_DEV, IN_RUN, PUBLIC},
+};
 
 pub const VARIABLE: &str = "LD_PRELOAD";
+/// The library does nothing in a program that has this variable with the value `off`.
+pub(super) const SWITCH: &str = "FORKYPIG_RESEED";
 /// The file that glibc reads.
 const FILE: &str = "/etc/ld.so.preload";
 
-/// The library in a guest, or in a container inside the guest.
+/// The library in a guest, or in a container inside the guest. Has the state directory, as programs see it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Preload {
-    /// The library's directory, as programs see it.
-    pub home: &'static str,
-    /// The target of the link, as programs see it.
-    pub list: &'static str,
-}
-
-pub(super) const IN_GUEST: Preload = Preload {
-    home: homes::IN_GUEST,
-    list: "/run/forkypig/ld.so.preload",
-};
+pub(super) struct Preload(pub &'static str);
 
 impl Preload {
+    /// The directories in which some agent has kept the list.
+    const ALL: [Self; 3] = [Self(IN_DEV), Self(IN_RUN), Self(PUBLIC)];
+
+    fn of_guest() -> Self {
+        Self(state_directory::find())
+    }
+
+    /// The library's directory.
+    pub fn home(self) -> PathBuf {
+        Path::new(self.0).join(library::DIRECTORY)
+    }
+
+    /// The target of the link.
+    pub fn list(self) -> PathBuf {
+        Path::new(self.0).join("ld.so.preload")
+    }
+
     /// The library's entry in the list and in the variable.
     pub fn entry(self) -> String {
-        format!("{}/{}", self.home, library::PATH)
+        self.home().join(library::PATH).display().to_string()
     }
 
     pub fn write_list(self, path: &Path) -> io::Result<()> {
         library::write(path, (self.entry() + "\n").as_bytes())
     }
 
-    /// Creates the link in the system at `root`, unless that has a file of its own or is read-only.
+    /// Creates the link in the system at `root`, unless that is read-only, or has a file with entries of its own.
     pub fn link(self, root: &Path) -> io::Result<()> {
-        match library::link(Path::new(self.list), &root.join(&FILE[1..])) {
+        let file = root.join(&FILE[1..]);
+        let linked = if is_replaceable(root) {
+            fs::remove_file(&file).and_then(|()| library::link(&self.list(), &file))
+        } else {
+            library::link(&self.list(), &file)
+        };
+        match linked {
             Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => Ok(()),
             other => other,
         }
     }
 
     fn is_linked(self, root: &Path) -> bool {
-        fs::read_link(root.join(&FILE[1..])).is_ok_and(|target| target == Path::new(self.list))
+        fs::read_link(root.join(&FILE[1..])).is_ok_and(|target| target == self.list())
     }
 
     /// Whether the programs of the system at `root` load the library only if the variable names it.
@@ -76,21 +99,35 @@ impl Preload {
     }
 }
 
-/// Returns the value of [`VARIABLE`] for a program of the guest that would get `own`. `None` if it needs no change.
-pub fn variable(own: &str) -> Option<String> {
-    let is_needed =
-        IN_GUEST.needs_variable(Path::new("/")) && library::is_installed(Path::new(IN_GUEST.home));
-    is_needed.then(|| IN_GUEST.added_to(own))
+fn has_link(root: &Path) -> bool {
+    Preload::ALL.iter().any(|one| one.is_linked(root))
 }
 
-/// Whether this path is the guest's link, which is no change of a user's.
+/// True if the file of the system at `root` is empty, or is one of our links.
+fn is_replaceable(root: &Path) -> bool {
+    let file = root.join(&FILE[1..]).symlink_metadata();
+    file.is_ok_and(|file| file.is_file() && file.len() == 0) || has_link(root)
+}
+
+/// Returns the value of [`VARIABLE`] for a program of the guest, or `None` if it needs no change. `value_of` looks up the
+/// program's variables.
+pub fn variable<'a>(value_of: impl Fn(&str) -> Option<&'a [u8]>) -> Option<String> {
+    let preload = Preload::of_guest();
+    let own = str::from_utf8(value_of(VARIABLE).unwrap_or_default()).ok()?;
+    let is_needed = value_of(SWITCH) != Some(b"off")
+        && preload.needs_variable(Path::new("/"))
+        && library::is_installed(&preload.home());
+    is_needed.then(|| preload.added_to(own))
+}
+
+/// True for our own `/etc/ld.so.preload` link, which `diff` leaves out.
 pub fn is_link(path: &Path) -> bool {
-    path.as_os_str() == FILE && IN_GUEST.is_linked(Path::new("/"))
+    path.as_os_str() == FILE && has_link(Path::new("/"))
 }
 
 /// Removes the link of an earlier boot. Nothing would save the entries that a user writes through it.
 pub(super) fn uncover_guest() -> io::Result<()> {
-    if IN_GUEST.is_linked(Path::new("/")) {
+    if has_link(Path::new("/")) {
         fs::remove_file(FILE)?;
     }
     Ok(())
@@ -98,34 +135,55 @@ pub(super) fn uncover_guest() -> io::Result<()> {
 
 /// Creates the guest's list and the link to it.
 pub(super) fn cover_guest() -> io::Result<()> {
-    if !Path::new(IN_GUEST.list).exists() {
-        IN_GUEST.write_list(Path::new(IN_GUEST.list))?;
+    let preload = Preload::of_guest();
+    if !preload.list().exists() {
+        preload.write_list(&preload.list())?;
     }
 
     let writes = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-    inotify::add_watch(&writes, IN_GUEST.list, WatchFlags::CLOSE_WRITE)?;
+    inotify::add_watch(&writes, preload.list(), WatchFlags::CLOSE_WRITE)?;
     let writes = kernel::watch(writes, Interest::READABLE)?;
     tokio::spawn(async move {
-        if let Err(error) = keep_added_entries(&writes).await {
+        if let Err(error) = follow_writes(&writes).await {
             eprintln!("fpguest agent: cannot save {FILE}: {error}");
         }
     });
 
-    IN_GUEST.link(Path::new("/"))
+    restore_link()
 }
 
-/// What a user writes through the link would be lost at the next boot. So a file with those entries replaces the link.
-async fn keep_added_entries(writes: &AsyncFd<OwnedFd>) -> io::Result<()> {
+/// Creates the link if the guest has the library, and no file with entries of its own.
+pub fn restore_link() -> io::Result<()> {
+    let preload = Preload::of_guest();
+    let root = Path::new("/");
+    let is_free = || is_replaceable(root) || fs::symlink_metadata(FILE).is_err();
+    if preload.is_linked(root) || !is_free() || !library::is_installed(&preload.home()) {
+        return Ok(());
+    }
+
+    preload.write_list(&preload.list())?;
+    preload.link(root)
+}
+
+/// Handles what a user writes through the link. New entries would be lost at the next boot, so a file with them replaces
+/// the link. If the user has emptied the list, it gets our entry back.
+async fn follow_writes(writes: &AsyncFd<OwnedFd>) -> io::Result<()> {
     loop {
         let take_events = |writes: &OwnedFd| Ok(read(writes, &mut [0; 256])?);
         writes.async_io(Interest::READABLE, take_events).await?;
 
-        let list = fs::read(IN_GUEST.list)?;
-        let own = String::from_utf8_lossy(&list).replace(&IN_GUEST.entry(), "");
+        let preload = Preload::of_guest();
+        let list = String::from_utf8_lossy(&fs::read(preload.list())?).into_owned();
+        let without = |list: String, one: &Preload| list.replace(&one.entry(), "");
+        let own = Preload::ALL.iter().fold(list.clone(), without);
         if !own.trim().is_empty() {
             let new = format!("{FILE}.new");
             library::write(Path::new(&new), own.trim_start().as_bytes())?;
             fs::rename(new, FILE)?;
+        } else if own == list {
+            // Appending cannot overwrite an entry that the user adds at this moment.
+            let mut file = File::options().append(true).open(preload.list())?;
+            file.write_all((preload.entry() + "\n").as_bytes())?;
         }
     }
 }

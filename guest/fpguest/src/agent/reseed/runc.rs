@@ -16,17 +16,15 @@ use std::{
 use serde_json::{Value, json};
 
 use super::{
-    homes,
-    library::{COUNTER, SYSGENID},
-    preload::{Preload, VARIABLE},
+    library::{self, COUNTER, SYSGENID},
+    preload::{Preload, SWITCH, VARIABLE},
 };
+use crate::state_directory::{self, IN_DEV};
 
 const NAME: &str = "runc";
 const CONFIG: &str = "config.json";
-const IN_CONTAINER: Preload = Preload {
-    home: homes::IN_CONTAINER,
-    list: "/dev/.forkypig/ld.so.preload",
-};
+/// Of all directories of a container, only `/dev` is always in memory.
+const IN_CONTAINER: Preload = Preload(IN_DEV);
 
 /// Returns whether the program was started under the name `runc`.
 pub fn is_asked_for() -> bool {
@@ -53,7 +51,7 @@ pub fn run() -> io::Result<Infallible> {
 
     let path = env::var_os("PATH").unwrap_or_default();
     let others =
-        env::split_paths(&path).filter(|directory| !directory.starts_with(homes::IN_GUEST));
+        env::split_paths(&path).filter(|directory| !directory.starts_with(state_directory::find()));
     let others = env::join_paths(others).map_err(io::Error::other)?;
     Err(Command::new(NAME).args(&words).env("PATH", others).exec())
 }
@@ -91,11 +89,11 @@ fn cover_container(bundle: &Path) -> io::Result<()> {
     // Each container has a list of its own, since its programs may add to it.
     let list = bundle.join("ld.so.preload");
     IN_CONTAINER.write_list(&list)?;
-    let home = Path::new(homes::IN_GUEST);
+    let home = state_directory::file(library::DIRECTORY);
     mounts.extend([
-        bind(home, IN_CONTAINER.home, "ro"),
-        bind(&home.join(COUNTER), SYSGENID, "ro"),
-        bind(&list, IN_CONTAINER.list, "rw"),
+        bind(&home, &IN_CONTAINER.home(), "ro"),
+        bind(&home.join(COUNTER), Path::new(SYSGENID), "ro"),
+        bind(&list, &IN_CONTAINER.list(), "rw"),
     ]);
 
     if can_link {
@@ -123,7 +121,7 @@ fn load(file: &Path) -> io::Result<Value> {
     Ok(serde_json::from_slice(&fs::read(file)?)?)
 }
 
-fn bind(source: &Path, destination: &str, access: &str) -> Value {
+fn bind(source: &Path, destination: &Path, access: &str) -> Value {
     json!({"type": "bind", "source": source, "destination": destination, "options": ["bind", access]})
 }
 
@@ -140,6 +138,10 @@ fn variable_of(process: &Value) -> &str {
 fn set_variable(process: &mut Value) {
     let entry = format!("{VARIABLE}={}", IN_CONTAINER.added_to(variable_of(process)));
     let mut environment = process["env"].as_array().cloned().unwrap_or_default();
+    if environment.contains(&format!("{SWITCH}=off").into()) {
+        return;
+    }
+
     environment.retain(|entry| value_in(entry).is_none());
     environment.push(entry.into());
     process["env"] = environment.into();
@@ -157,7 +159,7 @@ mod tests {
             fs::create_dir_all(root.join(directory)).unwrap();
         }
         for file in files {
-            fs::write(root.join(file), "").unwrap();
+            fs::write(root.join(file), "content").unwrap();
         }
         let config = json!({
             "root": {"path": "rootfs"},

@@ -122,11 +122,7 @@ fn describe(
         };
     }
 
-    let own = variables
-        .get(preload::VARIABLE.as_bytes())
-        .copied()
-        .unwrap_or_default();
-    let libraries = str::from_utf8(own).ok().and_then(preload::variable);
+    let libraries = preload::variable(|name| variables.get(name.as_bytes()).copied());
     if let Some(libraries) = &libraries {
         variables.insert(preload::VARIABLE.as_bytes(), libraries.as_bytes());
     }
