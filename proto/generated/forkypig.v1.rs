@@ -8877,6 +8877,10 @@ pub struct ExecStart {
     /// to 0.5.0 ignore this.
     #[prost(bool, tag = "10")]
     pub like_sshd: bool,
+    /// Do not start the program if one of the fork's hooks has failed. `not_started` then names the hook. In any case, the
+    /// program waits until the hooks have ended.
+    #[prost(bool, tag = "11")]
+    pub needs_hooks: bool,
 }
 /// Continues a call. The server first answers `input_taken`. The client then sends all input after that position, also
 /// what it had sent before, and the server all output after `received`.

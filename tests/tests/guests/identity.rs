@@ -323,3 +323,38 @@ fn a_failed_hook_is_reported_and_pauses_the_fork_if_requested() -> anyhow::Resul
     assert_eq!(hostname.trim(), "held-child");
     Ok(())
 }
+
+#[test]
+fn commands_wait_for_hooks_and_a_failed_hook_fails_its_item() -> anyhow::Result<()> {
+    let cluster = Cluster::with_guests(1)?;
+    boot(&cluster, 1, &[("v", &[])])?;
+    let fp = |words: &str| cluster.node(1).fp(&Vec::from_iter(words.split(' ')));
+    let set_hook = |script| put_script(&cluster, 1, "v", "/etc/forkypig/fork.d/seed", script);
+    shell(&cluster, 1, "v", "echo inherited >/root/seed")?;
+
+    // A program that the hook leaves running holds nothing up, and may go on writing errors.
+    set_hook(
+        "sleep 2; echo $FP_NAME >/root/seed; (while echo alive >&2; do sleep 1; done; rm /root/seed) &",
+    )?;
+    fp("fork v --name a")?.success()?;
+    // This fork is taken during its parent's hook.
+    fp("fork a --name b")?.success()?;
+    let copy = cluster.folder().join("seed");
+    fp(&format!("cp a:/root/seed {}", copy.display()))?.success()?;
+    assert_eq!(fs::read_to_string(copy)?, "a\n");
+    let twice = "cat /root/seed; sleep 2; cat /root/seed";
+    assert_eq!(shell(&cluster, 1, "b", twice)?, "b\nb\n");
+    let map = fp("map v -n 2 -- cat /root/seed")?;
+    assert!(map.code == 0 && !map.out.contains("inherited"), "{map:?}");
+
+    set_hook("echo no luck >&2; exit 3")?;
+    let map = fp("map v -n 2 -- cat /root/seed")?;
+    assert!(map.code != 0 && !map.out.contains("inherited"), "{map:?}");
+    let is_named = map.err.contains("hook seed has failed") && map.err.contains("no luck");
+    assert!(is_named && map.err.contains("2 failed"), "{map:?}");
+
+    // The user can still look for the cause.
+    fp("fork v --name c")?.success()?;
+    assert_eq!(shell(&cluster, 1, "c", "cat /root/seed")?, "inherited\n");
+    Ok(())
+}

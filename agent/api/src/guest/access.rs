@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use common::tasks::TaskTracker;
-use domain::{Phase, Power, StepId, VmId};
+use domain::{Phase, Power, StepId, Unready, VmId};
 use futures::StreamExt as _;
 use guest::channel::{
     message::{Request, request::What},
@@ -110,6 +110,34 @@ pub(crate) async fn guest(
             .pace
             .begin_call(by, handle.pid(), session.since.elapsed(), limit)
             .await;
+    }
+    Ok(guest)
+}
+
+/// Like [`guest`], and waits until the hooks of a fork have prepared it. The guest limits the time of each hook, so this
+/// wait ignores the deadline.
+pub(super) async fn prepared_guest(
+    guests: &Guests,
+    found: &Found,
+    deadline: Instant,
+) -> Result<Guest, ApiError> {
+    let _awake = guests.activity.of(found.vm);
+    let guest = guest(guests, found, deadline).await?;
+    if !guest.wait_for_hooks().await {
+        return Ok(guest);
+    }
+
+    // If the session has ended meanwhile, the caller's retry finds out why.
+    let session = guest
+        .session()
+        .map_err(|_| found.unheard(GuestUnreachable::NotYet))?;
+    let state = guests.cluster.state();
+    let policy = state.vms.get(&found.vm).map(|vm| vm.spec.unready);
+    if policy == Some(Unready::Hold)
+        && let Some(failure) = session.failed_hook()
+    {
+        let reason = format!("it is being paused, because {failure}");
+        return Err(found.unheard(Broken::Failed(reason).into()));
     }
     Ok(guest)
 }

@@ -108,7 +108,7 @@ pub(super) async fn open_in(
     deadline: Instant,
 ) -> Result<Answers<CopyInResponse>, ApiError> {
     let request = super::access::request_of(request_in(&start)?, step);
-    let guest = super::access::guest(guests, found, deadline).await?;
+    let guest = super::access::prepared_guest(guests, found, deadline).await?;
     if let Contact::Qemu(qemu) = guest.contact() {
         return Ok(copy_qemu::open_in(guests, found, qemu, start, inputs));
     }
@@ -127,7 +127,7 @@ pub(super) async fn open_out(
     inputs: Streaming<CopyOutRequest>,
     deadline: Instant,
 ) -> Result<Answers<CopyOutResponse>, ApiError> {
-    let guest = super::access::guest(guests, found, deadline).await?;
+    let guest = super::access::prepared_guest(guests, found, deadline).await?;
     if let Contact::Qemu(qemu) = guest.contact() {
         return Ok(copy_qemu::open_out(guests, found, qemu, start, inputs));
     }

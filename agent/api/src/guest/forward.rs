@@ -66,7 +66,7 @@ pub(super) async fn open(
     inputs: Streaming<ForwardRequest>,
     deadline: Instant,
 ) -> Result<Answers<ForwardResponse>, ApiError> {
-    let guest = super::access::guest(guests, found, deadline).await?;
+    let guest = super::access::prepared_guest(guests, found, deadline).await?;
     let opened = if start.sandbox {
         guest.open(super::access::request_of(What::Sandbox(Sandbox {}), step))
     } else {
@@ -93,7 +93,7 @@ pub(super) async fn open_carrier(
     inputs: Inputs,
     deadline: Instant,
 ) -> Result<Answers<ForwardResponse>, ApiError> {
-    let guest = super::access::guest(guests, found, deadline).await?;
+    let guest = super::access::prepared_guest(guests, found, deadline).await?;
     if let Ok(session) = guest.session() {
         let able = session.welcome.require(Ability::ResumableStreams);
         able.map_err(|error| ApiError::Unsupported(error.to_string()))?;

@@ -104,6 +104,7 @@ impl Program {
             user: self.user.clone(),
             timeout_ms: self.limit.map_or(0, |limit| limit.as_millis() as u64),
             input: self.input.is_some(),
+            needs_hooks: true,
             ..ExecStart::default()
         };
         let (requests, mut answers) = open(reach, start).await?;

@@ -27,13 +27,13 @@ use ::qemu::port::{Connection, Line, line};
 use guest::channel::{
     link::{Link, Stream},
     message::{
-        Answer, FirstBoot, Forward, Identity, Mounts, Note, Request, VOLUMES_STEP, Welcome, note,
-        request,
+        Answer, FirstBoot, Forward, HOOK_STEP, Identity, Mounts, Note, Request, VOLUMES_STEP,
+        Welcome, note, request,
     },
     mux::Broken,
 };
 use tokio::{
-    sync::{mpsc, watch},
+    sync::{Notify, mpsc, watch},
     time::{Instant, timeout_at},
 };
 
@@ -61,6 +61,8 @@ pub struct Session {
     pub since: Instant,
     /// The guest's clock.
     pub clock: Arc<Clock>,
+    /// Notified when a call waits for the guest's hooks.
+    is_awaited: Arc<Notify>,
 }
 
 /// Maximum number of failed steps reported for a guest.
@@ -78,6 +80,17 @@ impl Session {
             .take(MAX_STEPS)
             .map(|failed| shown(&format!("{}: {}", failed.step, failed.reason), MAX_STEP))
             .collect()
+    }
+
+    /// The first hook that has failed, with the reason.
+    pub fn failed_hook(&self) -> Option<String> {
+        let mut steps = self.welcome.failed.iter();
+        let failed = steps.find(|failed| failed.step.starts_with(HOOK_STEP))?;
+        Some(format!("{} has failed: {}", failed.step, failed.reason))
+    }
+
+    fn has_open_hooks(&self) -> bool {
+        !self.welcome.settled && self.welcome.has_hooks == Some(true)
     }
 }
 
@@ -301,6 +314,20 @@ impl Guest {
             Ok(Ok(contact)) => contact.answer_as(incarnation),
             Ok(Err(_)) | Err(_) => None,
         }
+    }
+
+    /// Waits until the hooks of a fork have ended, or its agent stops answering. Returns false if there was nothing to
+    /// wait for.
+    pub async fn wait_for_hooks(&self) -> bool {
+        match self.session() {
+            Ok(session) if session.has_open_hooks() => session.is_awaited.notify_one(),
+            _ => return false,
+        }
+
+        let is_open = |contact: &Contact| matches!(contact, Contact::Speaking(session) if session.has_open_hooks());
+        // The channel cannot close: `self` owns the sender.
+        let _ended = self.watch().wait_for(|now| !is_open(now)).await.is_ok();
+        true
     }
 
     /// The current session.

@@ -1,6 +1,7 @@
 //! Counts guests that resumed after a fork and have not applied their new identity yet. Later steps (keys, an image's
 //! hooks) take much longer, so they wait for this count to reach zero. Otherwise, with a hundred forks on a few
-//! processors, each guest would get its identity only after all others had finished all steps.
+//! processors, each guest would get its identity only after all others had finished all steps. A guest whose
+//! hooks hold up a call does not wait.
 
 use std::{sync::Arc, time::Duration};
 

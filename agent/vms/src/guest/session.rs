@@ -10,8 +10,8 @@ use guest::channel::{
     frame::{Frame, FrameKind, Malformed},
     link::{Link, Stream, Wire},
     message::{
-        Failed, FetchSecret, Hello, Identity, NEWEST, Note, OLDEST, Request, Settle, Settled,
-        VOLUMES_STEP, Welcome, note, request::What,
+        Failed, FetchSecret, Hello, Identity, NEWEST, Note, OLDEST, Origin, Request, Settle,
+        Settled, VOLUMES_STEP, Welcome, note, request::What,
     },
     mux::{Broken, FrameOutcome, Side, Violation},
     secret,
@@ -23,7 +23,7 @@ use ring::{
     rand::{SecureRandom as _, SystemRandom},
 };
 use tokio::{
-    sync::mpsc,
+    sync::{Notify, mpsc},
     time::{Instant, sleep, sleep_until},
 };
 
@@ -275,11 +275,13 @@ async fn session(
     }
 
     let clock = Arc::new(Clock::just_notified());
+    let is_awaited = Arc::new(Notify::new());
     let session = Session {
         link: link.clone(),
         welcome,
         since: Instant::now(),
         clock: Arc::clone(&clock),
+        is_awaited: Arc::clone(&is_awaited),
     };
     contact.send_replace(Contact::Speaking(Arc::new(session)));
 
@@ -290,7 +292,10 @@ async fn session(
         () = async {
             tokio::join!(clock.keep(&link), async {
                 if !settled && !has_settings {
-                    pending_identities.is_over().await;
+                    tokio::select! {
+                        () = pending_identities.is_over() => {}
+                        () = is_awaited.notified() => {}
+                    }
                     request_settle(&link, wants_keys, &greeting.known);
                 }
             });
@@ -358,6 +363,10 @@ fn check(greeting: &Greeting, frame: Frame) -> Result<Welcome, End> {
         check::welcome(frame.payload, &identity.incarnation)
     };
     let mut welcome = checked.map_err(|incompatible| End::Unsound(incompatible.to_string()))?;
+
+    // If the agent of an older snapshot does not say, any fork may have hooks.
+    let is_fork = identity.origin() == Origin::Fork;
+    welcome.has_hooks = welcome.has_hooks.or(Some(is_fork));
 
     if !identity.volumes.is_empty()
         && let Err(too_old) = welcome.require(Ability::Volumes)
@@ -518,6 +527,7 @@ fn handle_note(
                     welcome,
                     since: session.since,
                     clock: Arc::clone(&session.clock),
+                    is_awaited: Arc::clone(&session.is_awaited),
                 });
             }
         }),
