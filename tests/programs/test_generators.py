@@ -4,15 +4,25 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from test_programs import HERE, INSTALLED, MODULES, PRELOAD, PYTHON
+from test_programs import HERE, INSTALLED, PRELOAD, PYTHON
 
 OPENSSL_4 = INSTALLED.parent / "openssl/lib/libcrypto.so.4"
-OFF = {"FORKYPIG_RESEED": "off"}
+# Adds a byte to the file `asked` whenever OpenSSL asks the kernel for a seed.
+COUNT = """
+#include <stdio.h>
+#include <sys/random.h>
+int getentropy(void *seed, size_t size) {
+    FILE *file = fopen("asked", "a");
+    fputc('.', file);
+    fclose(file);
+    return getrandom(seed, size, 0) == (ssize_t)size ? 0 : -1;
+}
+"""
 
 
 def run(command: list[str | Path], variables: dict[str, str], directory: Path) -> str:
     """Runs the command as process 1, and returns its output."""
-    environment = {**os.environ, **PRELOAD, "NODE_PATH": str(MODULES), "OPENBLAS_NUM_THREADS": "1", **variables}
+    environment = {**os.environ, **PRELOAD, "OPENBLAS_NUM_THREADS": "1", **variables}
     command = ["unshare", "--pid", "--fork", "--kill-child", *command]
     return subprocess.check_output(command, env=environment, cwd=directory, text=True, timeout=120).strip()
 
@@ -25,26 +35,25 @@ def run(command: list[str | Path], variables: dict[str, str], directory: Path) -
 ], ids=["cryptography", "openssl-4", "numpy"])
 def test_a_generator_of_python_is_reseeded(generator: str, tmp_path: Path) -> None:
     command: list[str | Path] = [PYTHON, HERE / "clone.py", generator]
-    assert run(command, OFF, tmp_path) == generator
+    assert run(command, {"FORKYPIG_RESEED": "off"}, tmp_path) == generator
     assert run(command, {}, tmp_path) == ""
 
 
-@pytest.mark.parametrize(("options", "worker", "expected"), [
-    ([], "", "pid -"),
-    (["--no-deprecation"], "", "pid --no-deprecation -"),
-    (["--env-file=plain.env"], "", "pid --env-file=plain.env -"),
-    (["--env-file=options.env"], "", "random randomInt randomUUIDv7 randomUUID pid --env-file=options.env --no-warnings"),
-    ([], "{}", "pid -"),
-    ([], '{"env": {}}', "pid -"),
-    ([], '{"env": {"NODE_OPTIONS": "--no-warnings"}}', "pid --no-warnings"),
-    ([], '{"execArgv": ["--no-deprecation"]}', "pid --no-deprecation -"),
+@pytest.mark.parametrize(("start", "worker", "expected"), [
+    ("node", "", "-"),
+    ("node --no-addons", "", "--no-addons -"),
+    ("node --env-file=plain.env", "", "--env-file=plain.env -"),
+    ("node --env-file=own.env", "", "random randomInt randomUUID randomUUIDv7 --env-file=own.env --no-warnings"),
+    ("node", "{}", "-"),
+    ("node", '{"env": {}}', "-"),
+    ("node", '{"env": {"NODE_OPTIONS": "--no-warnings"}}', "--no-warnings"),
+    ("node", '{"execArgv": ["--no-deprecation"]}', "--no-deprecation -"),
+    ("FORKYPIG_RESEED=off node", "", "random randomBytes randomInt randomUUID randomUUIDv7 -"),
 ])
-def test_node_is_reseeded_and_keeps_its_options(options: list[str], worker: str, expected: str, tmp_path: Path) -> None:
+def test_node_is_reseeded_and_keeps_its_options(start: str, worker: str, expected: str, tmp_path: Path) -> None:
     (tmp_path / "plain.env").write_text("PORT=80\n")
-    (tmp_path / "options.env").write_text("NODE_OPTIONS=--no-warnings\n")
-    assert run(["node", *options, HERE / "clone.cjs", worker], {}, tmp_path) == expected
+    (tmp_path / "own.env").write_text("NODE_OPTIONS=--no-warnings\n")
+    subprocess.run("cc -shared -fPIC -xc - -o count.so".split(), input=COUNT, cwd=tmp_path, text=True, check=True)
 
-
-def test_node_is_left_alone_if_reseeding_is_off(tmp_path: Path) -> None:
-    repeated = run(["node", HERE / "clone.cjs"], OFF, tmp_path)
-    assert repeated == "random randomBytes randomInt randomUUIDv7 randomUUID pid -"
+    variables = {"LD_PRELOAD": f"./count.so:{PRELOAD['LD_PRELOAD']}"}
+    assert run(["env", *start.split(), HERE / "stale.cjs", worker], variables, tmp_path) == expected
