@@ -6,6 +6,8 @@ use std::{env, error::Error, path::PathBuf, process::Command};
 #[path = "src/state_directory.rs"]
 mod state_directory;
 
+use self::state_directory::{IN_DEV, IN_ROOT, IN_RUN};
+
 const SOURCES: [&str; 6] = [
     "reseed/start.c",
     "reseed/loader.c",
@@ -27,13 +29,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     )?;
     let libc = libc.to_str().ok_or("OUT_DIR is not UTF-8")?;
 
-    let in_dev = format!("-DIN_DEV=\"{}\"", state_directory::IN_DEV);
-    let in_run = format!("-DIN_RUN=\"{}\"", state_directory::IN_RUN);
-    let common = [
-        &SOURCES[..],
-        &[&in_dev, &in_run, "-Wl,--no-as-needed", libc],
-    ]
-    .concat();
+    let directories = format!("-DSTATE_DIRECTORIES={IN_ROOT:?},{IN_RUN:?},{IN_DEV:?}");
+    let common = [&SOURCES[..], &[&directories, "-Wl,--no-as-needed", libc]].concat();
     link("glibc.so", &common)?;
     link("musl.so", &[&common[..], &["-DFOR_MUSL"]].concat())?;
 

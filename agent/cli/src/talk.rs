@@ -117,7 +117,7 @@ impl<'a, P: Peer> Talk<'a, P> {
     ) -> Result<(Self, Opened), Failure> {
         // 80 of the 128 bits are random.
         start.key = Ulid::generate().to_bytes().to_vec().into();
-        let talk = Self {
+        let mut talk = Self {
             reach,
             peer,
             vm: start.vm.clone(),
@@ -136,7 +136,22 @@ impl<'a, P: Peer> Talk<'a, P> {
             input_window: INPUT_WINDOW,
             ending: Ending::new()?,
         };
-        Ok((talk, open(reach, start).await?))
+
+        // The answer can take long, because a new fork first runs its hooks.
+        let opened = tokio::select! {
+            opened = open(reach, start) => opened,
+            signal = talk.ending.next() => {
+                talk.abort().await;
+                return Err(by_signal(signal));
+            }
+        };
+        let opened = opened.map_err(|failure| match failure.kind {
+            FailureKind::TimedOut => {
+                failure.and("if the VM is a new fork, its hooks may still be running")
+            }
+            _ => failure,
+        })?;
+        Ok((talk, opened))
     }
 
     /// Passes input and output on until the program has ended.

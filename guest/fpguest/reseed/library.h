@@ -19,7 +19,8 @@
 extern const volatile uint32_t *generation;
 /* Its value when the program started. */
 extern uint32_t first_generation;
-/* The directory with the counter and the builds of this library. */
+/* The places where the guest agent may have its files, and the one in which the counter was found. */
+static const char state_directories[][24] = {STATE_DIRECTORIES};
 extern const char *home;
 
 /* The functions that our exports hide. Null before our constructor has run, and in a glibc program without dlsym. */

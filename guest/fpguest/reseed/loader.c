@@ -7,15 +7,24 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-#define ENTRY "/reseed/${PLATFORM}/reseed.so"
+/* Whether an entry of LD_PRELOAD is this library, and the library is not at that path. */
+static bool is_missing_library(const char *entry) {
+    for (size_t n = 0; n < COUNT(state_directories); n++) {
+        size_t length = strlen(state_directories[n]);
+        if (strncmp(entry, state_directories[n], length) || strcmp(entry + length, "/reseed/${PLATFORM}/reseed.so")) continue;
 
-/* Takes the last entry out of LD_PRELOAD if it is this library, and the library is no longer at its path. */
+        char counter[64];
+        return access(strcat(strcpy(counter, state_directories[n]), "/reseed/generation"), F_OK);
+    }
+    return false;
+}
+
+/* The guest agent puts the library last. */
 static void forget_missing_library(void) {
     const char *list = getenv("LD_PRELOAD");
     if (!list) return;
     const char *colon = strrchr(list, ':'), *entry = colon ? colon + 1 : list;
-    bool is_in_dev = !strcmp(entry, IN_DEV ENTRY);
-    if ((!is_in_dev && strcmp(entry, IN_RUN ENTRY)) || !access(is_in_dev ? IN_DEV : IN_RUN, F_OK)) return;
+    if (!is_missing_library(entry)) return;
 
     if (entry == list) {
         unsetenv("LD_PRELOAD");

@@ -106,7 +106,7 @@ void start_node(void) {
     napi_module_register(&counter_module);
 
     const char *own = getenv("NODE_OPTIONS");
-    if (own && strstr(own, home)) return;
+    if (own && strstr(own, "/reseed/node_modules/node.cjs")) return;
     for (const char *word = own; word && (word = strstr(word, "--")); word += 2)
         if (forbids_script(word)) return;
 
@@ -119,7 +119,7 @@ void start_node(void) {
 
     /* node.cjs takes itself out of NODE_OPTIONS again. */
     char *all;
-    if (asprintf(&all, "--require=%s/node_modules/node.cjs%s%s", home, own ? " " : "", own ? own : "") < 0) return;
+    if (asprintf(&all, "--require=%s/reseed/node_modules/node.cjs%s%s", home, own ? " " : "", own ? own : "") < 0) return;
     setenv("NODE_OPTIONS", all, 1);
     free(all);
 }

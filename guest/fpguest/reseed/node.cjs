@@ -112,15 +112,17 @@ function coverWebCrypto(generation) {
 /** A worker inherits this script, unless it has an `execArgv` or an `env` of its own. Then the script is added to that. */
 function coverWorkers() {
   const threads = load("node:worker_threads");
+  /** The options may be an object of the program's own class. @type {(given: any, name: string, value: unknown) => object} */
+  const changed = (given, name, value) => new Proxy({}, { get: (_, key) => (key === name ? value : given[key]) });
   /** @param {any} given */
   const withScript = (given) => {
     // Under the permission model, the worker may be unable to read the script.
     if (/permission|policy/.test(`${given?.execArgv} ${given?.env?.NODE_OPTIONS}`)) return given;
-    if (Array.isArray(given?.execArgv)) return { __proto__: given, execArgv: [option, ...given.execArgv] };
+    if (Array.isArray(given?.execArgv)) return changed(given, "execArgv", [option, ...given.execArgv]);
     if (typeof given?.env !== "object" || !given.env) return given;
     const env = { ...given.env };
     env.NODE_OPTIONS = "NODE_OPTIONS" in env ? `${option} ${env.NODE_OPTIONS}` : option;
-    return { __proto__: given, env };
+    return changed(given, "env", env);
   };
 
   threads.Worker = new Proxy(threads.Worker, {

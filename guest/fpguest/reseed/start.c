@@ -17,17 +17,18 @@ uint32_t first_generation;
 const char *home;
 int (*next_getpid)(void), (*next_chroot)(const char *);
 
-static bool map_counter(const char *directory, const char *path) {
+static void map_counter(const char *directory) {
+    char path[64];
+    strcat(strcpy(path, directory), "/reseed/generation");
     int file = open(path, O_RDONLY | O_CLOEXEC);
-    if (file < 0) return false;
+    if (file < 0) return;
     const uint32_t *counter = mmap(NULL, sizeof *counter, PROT_READ, MAP_SHARED, file, 0);
     close(file);
-    if (counter == MAP_FAILED) return false;
+    if (counter == MAP_FAILED) return;
 
     home = directory;
     first_generation = *counter;
     generation = counter;
-    return true;
 }
 
 /* All of this happens now, because the program may later change its root, forbid itself to open files, or call one of
@@ -41,9 +42,9 @@ __attribute__((constructor)) static void start(void) {
     int saved = errno;
     bool is_privileged = getauxval(AT_SECURE);
     const char *setting = is_privileged ? NULL : getenv("FORKYPIG_RESEED");
-    bool is_mapped = (!setting || strcmp(setting, "off")) && (map_counter(IN_DEV "/reseed", IN_DEV "/reseed/generation") ||
-                                                              map_counter(IN_RUN "/reseed", IN_RUN "/reseed/generation"));
-    if (is_mapped && !is_privileged) {
+    bool is_off = setting && !strcmp(setting, "off");
+    for (size_t n = 0; n < COUNT(state_directories) && !is_off && !generation; n++) map_counter(state_directories[n]);
+    if (generation && !is_privileged) {
         start_python();
         start_node();
     }

@@ -326,7 +326,8 @@ fn a_failed_hook_is_reported_and_pauses_the_fork_if_requested() -> anyhow::Resul
 
 #[test]
 fn commands_wait_for_hooks_and_a_failed_hook_fails_its_item() -> anyhow::Result<()> {
-    let cluster = Cluster::with_guests(1)?;
+    // With several nodes, a map's programs take another way to their guests.
+    let cluster = Cluster::with_guests(2)?;
     boot(&cluster, 1, &[("v", &[])])?;
     let fp = |words: &str| cluster.node(1).fp(&Vec::from_iter(words.split(' ')));
     let set_hook = |script| put_script(&cluster, 1, "v", "/etc/forkypig/fork.d/seed", script);
@@ -344,6 +345,16 @@ fn commands_wait_for_hooks_and_a_failed_hook_fails_its_item() -> anyhow::Result<
     assert_eq!(fs::read_to_string(copy)?, "a\n");
     let twice = "cat /root/seed; sleep 2; cat /root/seed";
     assert_eq!(shell(&cluster, 1, "b", twice)?, "b\nb\n");
+
+    // The hooks' work is also there after an early suspension, in a temporary fork, and after an undo of the first step.
+    fp("fork v --name early --checkpoints")?.success()?;
+    assert_eq!(fp("exec early --in-fork -- cat /root/seed")?.out, "early\n");
+    shell(&cluster, 1, "early", "echo changed >/root/seed")?;
+    for command in ["undo early", "vm suspend early", "vm resume early"] {
+        fp(command)?.success()?;
+    }
+    assert_eq!(shell(&cluster, 1, "early", "cat /root/seed")?, "early\n");
+
     let map = fp("map v -n 2 -- cat /root/seed")?;
     assert!(map.code == 0 && !map.out.contains("inherited"), "{map:?}");
 

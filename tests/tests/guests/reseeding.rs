@@ -191,11 +191,17 @@ fn the_library_and_the_socket_survive_a_cleanup() -> anyhow::Result<()> {
         run("test -S /run/forkypig/agent.sock")?;
     }
 
+    let without_dev = "unshare -m sh -ec 'mount -t tmpfs none /dev; test -S /run/forkypig/agent.sock; eval \"$0\"'";
+    run(&format!(
+        "{without_dev} \"{}\"",
+        HAS_LIBRARY.replace('$', "\\$")
+    ))?;
+
     run(": >/etc/ld.so.preload; until test -s /etc/ld.so.preload; do sleep 0.1; done")?;
     run(HAS_LIBRARY)?;
     for removal in [
         "rm /etc/ld.so.preload",
-        "touch /tmp/empty; mv /tmp/empty /etc/ld.so.preload",
+        "echo >/tmp/empty; mv /tmp/empty /etc/ld.so.preload",
     ] {
         run(removal)?;
         run(HAS_LIBRARY)?;

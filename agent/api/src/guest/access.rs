@@ -6,14 +6,14 @@ use common::tasks::TaskTracker;
 use domain::{Phase, Power, StepId, Unready, VmId};
 use futures::StreamExt as _;
 use guest::channel::{
-    message::{Request, request::What},
+    message::{Failed, Request, request::What},
     mux::Broken,
 };
 use os::own_time::OwnTimer;
 use proto::rpc::Answers;
 use tokio::{
     sync::mpsc,
-    time::{Duration, Instant, sleep_until},
+    time::{Duration, Instant, sleep, sleep_until},
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -38,6 +38,7 @@ pub(super) const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same where silence means a busy host: for a sandbox, which is expected to have an agent, and for a VM that a
 /// restarted host agent has not taken over yet.
 const BUSY_CONTACT_TIMEOUT: Duration = Duration::from_secs(25);
+const REST_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the agent of a guest on this node. Wakes the VM if it sleeps, and waits until the agent answers.
 pub(crate) async fn guest(
@@ -123,7 +124,12 @@ pub(super) async fn prepared_guest(
 ) -> Result<Guest, ApiError> {
     let _awake = guests.activity.of(found.vm);
     let guest = guest(guests, found, deadline).await?;
-    if !guest.wait_for_hooks().await {
+    let has_waited = tokio::select! {
+        biased;
+        has_waited = guest.wait_for_hooks() => has_waited,
+        rest = comes_to_rest(guests, found.vm) => return Err(found.unheard(rest.into())),
+    };
+    if !has_waited {
         return Ok(guest);
     }
 
@@ -134,12 +140,24 @@ pub(super) async fn prepared_guest(
     let state = guests.cluster.state();
     let policy = state.vms.get(&found.vm).map(|vm| vm.spec.unready);
     if policy == Some(Unready::Hold)
-        && let Some(failure) = session.failed_hook()
+        && let Some(failure) = Failed::first_hook(&session.welcome.failed)
     {
         let reason = format!("it is being paused, because {failure}");
         return Err(found.unheard(Broken::Failed(reason).into()));
     }
     Ok(guest)
+}
+
+/// Returns when the guest no longer runs, for example because it was paused.
+async fn comes_to_rest(guests: &Guests, id: VmId) -> AtRest {
+    loop {
+        sleep(REST_POLL_INTERVAL).await;
+        match at_rest(guests, id, guests.vms.get(id).as_ref()) {
+            // A VM that moves is starting for a moment.
+            None | Some(AtRest::Starting) => {}
+            Some(rest) => return rest,
+        }
+    }
 }
 
 /// True while the process from an earlier agent has not answered. It may wait for pages that this agent must fetch.

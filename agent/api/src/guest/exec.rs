@@ -194,7 +194,10 @@ pub(super) async fn open(
     caller: Caller,
     deadline: Instant,
 ) -> Result<Answers<ExecResponse>, ApiError> {
-    let guest = super::access::prepared_guest(guests, found, deadline).await;
+    let guest = match first {
+        First::Start(_) => super::access::prepared_guest(guests, found, deadline).await,
+        First::Continue(_) => super::access::guest(guests, found, deadline).await,
+    };
     // After a restart of the agent, the caller is earlier than the guest.
     let guest = guest.map_err(|error| match (&first, error) {
         (
@@ -210,17 +213,9 @@ pub(super) async fn open(
     let has_key = !first.key().is_empty();
     let (request, limit) = match first {
         First::Start(start) => {
-            match guest.as_ref().map(Guest::contact) {
-                Ok(Contact::Qemu(qemu)) => {
-                    return Ok(exec_qemu::open(guests, found, qemu, start, inputs));
-                }
-                Ok(Contact::Speaking(session))
-                    if start.needs_hooks
-                        && let Some(failure) = session.failed_hook() =>
-                {
-                    return Ok(not_started(failure));
-                }
-                _ => {}
+            let guest = guest.as_ref().map(Guest::contact);
+            if let Ok(Contact::Qemu(qemu)) = guest {
+                return Ok(exec_qemu::open(guests, found, qemu, start, inputs));
             }
             let limit = start.timeout_ms;
             (
@@ -256,15 +251,6 @@ pub(super) async fn open(
         inputs,
         limit,
     ))
-}
-
-/// The only answer to a call whose program is not sent to the guest.
-fn not_started(reason: String) -> Answers<ExecResponse> {
-    let part = Some(Out::End(ExecEnd {
-        how: Some(exec_end::How::NotStarted(reason)),
-        ..ExecEnd::default()
-    }));
-    stream::iter([Ok(ExecResponse { part })]).boxed()
 }
 
 /// Connects a call to its program, whose time limit is `limit` milliseconds.
@@ -320,6 +306,7 @@ fn exec(start: ExecStart) -> message::Exec {
         input: start.input,
         key: start.key.to_vec(),
         like_sshd: start.like_sshd,
+        needs_hooks: start.needs_hooks,
     }
 }
 

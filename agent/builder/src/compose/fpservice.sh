@@ -28,8 +28,8 @@ wait_until() { # COMMAND...
 start_docker() {
     rm -f /run/docker.pid /var/log/docker.log
     # Docker could start containerd itself, but gives it only 15 seconds. On a busy host that is too few.
-    # The guest agent's `runc` makes the services reseed their random numbers in forks. Images of 0.8.0 have it in /run.
-    start_daemon $runtime env "PATH=/dev/.forkypig/agent/reseed/bin:/run/forkypig/reseed/bin:$PATH" containerd
+    # The guest agent's `runc` makes the services reseed their random numbers in forks.
+    start_daemon $runtime env "PATH=/run/forkypig/reseed/bin:$PATH" containerd
     start_dockerd
 }
 

@@ -27,8 +27,8 @@ use ::qemu::port::{Connection, Line, line};
 use guest::channel::{
     link::{Link, Stream},
     message::{
-        Answer, FirstBoot, Forward, HOOK_STEP, Identity, Mounts, Note, Request, VOLUMES_STEP,
-        Welcome, note, request,
+        Answer, FirstBoot, Forward, Identity, Mounts, Note, Request, VOLUMES_STEP, Welcome, note,
+        request,
     },
     mux::Broken,
 };
@@ -82,15 +82,8 @@ impl Session {
             .collect()
     }
 
-    /// The first hook that has failed, with the reason.
-    pub fn failed_hook(&self) -> Option<String> {
-        let mut steps = self.welcome.failed.iter();
-        let failed = steps.find(|failed| failed.step.starts_with(HOOK_STEP))?;
-        Some(format!("{} has failed: {}", failed.step, failed.reason))
-    }
-
     fn has_open_hooks(&self) -> bool {
-        !self.welcome.settled && self.welcome.has_hooks == Some(true)
+        !self.welcome.settled && self.welcome.has_hooks
     }
 }
 

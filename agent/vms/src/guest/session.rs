@@ -10,8 +10,8 @@ use guest::channel::{
     frame::{Frame, FrameKind, Malformed},
     link::{Link, Stream, Wire},
     message::{
-        Failed, FetchSecret, Hello, Identity, NEWEST, Note, OLDEST, Origin, Request, Settle,
-        Settled, VOLUMES_STEP, Welcome, note, request::What,
+        Failed, FetchSecret, Hello, Identity, NEWEST, Note, OLDEST, Request, Settle, Settled,
+        VOLUMES_STEP, Welcome, note, request::What,
     },
     mux::{Broken, FrameOutcome, Side, Violation},
     secret,
@@ -363,10 +363,6 @@ fn check(greeting: &Greeting, frame: Frame) -> Result<Welcome, End> {
         check::welcome(frame.payload, &identity.incarnation)
     };
     let mut welcome = checked.map_err(|incompatible| End::Unsound(incompatible.to_string()))?;
-
-    // If the agent of an older snapshot does not say, any fork may have hooks.
-    let is_fork = identity.origin() == Origin::Fork;
-    welcome.has_hooks = welcome.has_hooks.or(Some(is_fork));
 
     if !identity.volumes.is_empty()
         && let Err(too_old) = welcome.require(Ability::Volumes)

@@ -35,7 +35,7 @@ pub fn has_cloud_init(root: &Root, id: &str) -> bool {
 /// # Errors
 /// Returns the errors that cloud-init reports.
 pub async fn wait_for_cloud_init(root: &Root) -> io::Result<()> {
-    let mark = root.file("run/forkypig/cloud-init");
+    let mark = root.file(state_directory::find()).join("cloud-init");
     if !mark.exists() {
         return Ok(());
     }

@@ -5,6 +5,7 @@ use std::{
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::{ExitStatus, Stdio},
+    sync::{self, Arc, LazyLock, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -43,19 +44,74 @@ pub enum HookError {
     Exit { status: ExitStatus, stderr: String },
 }
 
-/// True if this identity has hooks for which commands must wait. Our own link to the entry point prepares nothing.
-pub fn are_awaited(root: &Root, identity: &Identity) -> bool {
-    identity.origin() == Origin::Fork
-        && due(root, identity).map_or(true, |hooks| !hooks.iter().all(|hook| is_start(hook)))
+/// The hooks that this guest still has to run. This is in the guest's memory, so it stays true through a suspension, and
+/// for a snapshot that was taken during the hooks.
+#[derive(Debug, Default)]
+pub struct OwedHooks {
+    /// The identity for which they run. A temporary fork finishes those of its source, and has none of its own: they could
+    /// repair what a test looks for.
+    identity: Option<Arc<Identity>>,
+    /// The hooks that have failed, until the host is told.
+    pub failed: Vec<Failed>,
 }
 
-/// Runs the hooks of a new identity, and returns the failed ones.
-pub async fn run_due(root: &Root, identity: &Identity) -> Vec<Failed> {
-    // A fork may have been taken during its parent's hooks. Those end first, or they could overwrite what ours write.
+pub fn owed() -> MutexGuard<'static, OwedHooks> {
+    static OWED: LazyLock<sync::Mutex<OwedHooks>> = LazyLock::new(Default::default);
+    OWED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl OwedHooks {
+    /// Notes a new identity. Hooks run whenever a VM continues from another VM's memory: in a fork, and after a reset to
+    /// such a snapshot.
+    pub fn note(&mut self, identity: &Arc<Identity>, was_other_vm: bool) {
+        let is_copy = match identity.origin() {
+            Origin::Boot => false,
+            Origin::Fork => true,
+            Origin::Reset => was_other_vm,
+        };
+        if is_copy && Purpose::of(&identity.settings).is_none() {
+            self.identity = Some(Arc::clone(identity));
+            self.failed.clear();
+        }
+    }
+
+    /// True if calls must wait for hooks. Our own link to the entry point prepares nothing.
+    pub fn are_awaited(&self, root: &Root) -> bool {
+        self.identity.is_some()
+            && list(&root.file(OF_FORKS)).map_or(true, |all| !all.iter().all(|hook| is_start(hook)))
+    }
+}
+
+/// Runs the hooks that are owed. Their failures are then in [`OwedHooks::failed`].
+pub async fn run_owed(root: &Root, current: &Identity) {
+    // A snapshot may have been taken during earlier hooks. Those end first, or they could overwrite what ours write.
     static TURN: Mutex<()> = Mutex::const_new(());
     let _turn = TURN.lock().await;
 
-    let hooks = match due(root, identity) {
+    // A booted guest reads the directory, too, so that its forks find it in the cache.
+    let all = list(&root.file(OF_FORKS));
+    let identity = owed().identity.clone();
+    let failed = match &identity {
+        Some(identity) => run_all(all, identity).await,
+        // The VM's own snapshot may be from before the start of the entry point.
+        None if current.origin() == Origin::Reset => {
+            let start =
+                all.map(|all| Vec::from_iter(all.into_iter().filter(|hook| is_start(hook))));
+            run_all(start, current).await
+        }
+        None => return,
+    };
+
+    // Otherwise this guest has become a fork meanwhile, which owes its own hooks.
+    let mut owed = owed();
+    if owed.identity == identity {
+        owed.identity = None;
+        owed.failed.extend(failed);
+    }
+}
+
+async fn run_all(hooks: io::Result<Vec<PathBuf>>, identity: &Identity) -> Vec<Failed> {
+    let hooks = match hooks {
         Ok(hooks) => hooks,
         Err(error) => return Vec::from_iter(Failed::of(&format!("{HOOK_STEP}s"), Err(error))),
     };
@@ -66,20 +122,6 @@ pub async fn run_due(root: &Root, identity: &Identity) -> Vec<Failed> {
         failed.extend(Failed::of(&format!("{HOOK_STEP} {name}"), result));
     }
     failed
-}
-
-fn due(root: &Root, identity: &Identity) -> io::Result<Vec<PathBuf>> {
-    // A booted guest reads the directory, too, so that its forks find it in the cache.
-    let hooks = list(&root.file(OF_FORKS));
-    // In a temporary fork, a hook could repair what a test looks for.
-    if identity.origin() == Origin::Boot || Purpose::of(&identity.settings).is_some() {
-        return Ok(Vec::new());
-    }
-
-    // A reset keeps the VM's identity, but its snapshot may be from before the start of the entry point.
-    let mut hooks = hooks?;
-    hooks.retain(|hook| identity.origin() == Origin::Fork || is_start(hook));
-    Ok(hooks)
 }
 
 fn is_start(hook: &Path) -> bool {
@@ -96,8 +138,10 @@ pub fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut hooks = Vec::new();
     for entry in entries {
         let path = entry?.path();
-        let metadata = fs::metadata(&path)?;
-        if metadata.is_file() && metadata.permissions().mode() & 0o111 != 0 {
+        // A link that leads nowhere is a hook that fails, and does not hold up the others.
+        let is_program =
+            |file: fs::Metadata| file.is_file() && file.permissions().mode() & 0o111 != 0;
+        if fs::metadata(&path).map_or(true, is_program) {
             hooks.push(path);
         }
     }
@@ -139,7 +183,7 @@ pub async fn run_to_end(
     let pipe = child
         .stderr
         .take()
-        .expect("the command has asked for a pipe");
+        .ok_or(io::Error::from(io::ErrorKind::BrokenPipe))?;
     let reader = tokio::spawn(read_errors(pipe, sender));
     let status = child.wait().await?;
     if status.success() {

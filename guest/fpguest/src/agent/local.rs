@@ -2,12 +2,7 @@
 //! a JSON object; see `docs/guest-socket.md`. A program that requests a fork gets an answer in the
 //! parent and in each child, as with fork(2).
 
-use std::{
-    fs, io,
-    os::unix::fs::{PermissionsExt as _, symlink},
-    path::Path,
-    sync::Arc,
-};
+use std::{fs, io, os::unix::fs::PermissionsExt as _, sync::Arc};
 
 use fp_guest::channel::{
     message::{
@@ -85,19 +80,6 @@ pub enum Ask {
     Identity,
     /// Returns the identity of this VM now and whenever it changes.
     Watch,
-}
-
-/// Gives the socket its documented path, unless it has that.
-pub(super) fn link_socket() -> io::Result<()> {
-    let socket = state_directory::file(SOCKET);
-    let link = Path::new(state_directory::PUBLIC).join(SOCKET);
-    if link == socket || link.read_link().is_ok_and(|target| target == socket) {
-        return Ok(());
-    }
-
-    fs::create_dir_all(state_directory::PUBLIC)?;
-    let _may_be_missing = fs::remove_file(&link);
-    symlink(socket, link)
 }
 
 /// Starts to serve programs.

@@ -52,6 +52,7 @@ use fp_guest::channel::{
 };
 use fp_guest::{shutdown::PROGRAM_TIMEOUT, temporary::Purpose};
 use prost::Message as _;
+use rustix::mount::mount_bind_recursive;
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::oneshot,
@@ -65,7 +66,7 @@ use self::{
     starter::Starter,
     volumes::Volumes,
 };
-use crate::state_directory;
+use crate::state_directory::{self, IN_DEV, IN_ROOT};
 
 /// Returns whether the agent should run in this guest.
 pub fn is_wanted() -> bool {
@@ -96,6 +97,9 @@ pub fn run() -> io::Result<()> {
     }
     drop(runtime.spawn_blocking(|| ()));
     state_directory::create()?;
+    if !starter::is_waiting() {
+        mount_state_directory();
+    }
     let failed_growth = grow::at_boot();
     runtime.block_on(async {
         let agent = Arc::new(Agent::new(Root::default()));
@@ -125,13 +129,23 @@ fn prepare_reseeding(agent: &Agent) -> io::Result<()> {
     generators.cover_programs()
 }
 
+/// Makes the state directory visible outside `/dev`. If the root is read-only, programs find it in `/dev`.
+fn mount_state_directory() {
+    if state_directory::find() == IN_DEV
+        && let Err(error) =
+            fs::create_dir_all(IN_ROOT).and_then(|()| Ok(mount_bind_recursive(IN_DEV, IN_ROOT)?))
+    {
+        eprintln!("fpguest agent: cannot mount {IN_ROOT}: {error}");
+    }
+}
+
 /// Creates the links that lead programs to the state directory. The previous command may have deleted them, as with
 /// `rm -rf /run/*`.
-pub fn restore_links() {
+fn restore_links() {
     if starter::is_waiting() {
         return;
     }
-    for result in [local::link_socket(), reseed::preload::restore_link()] {
+    for result in [state_directory::link(), reseed::preload::restore_link()] {
         if let Err(error) = result
             && error.kind() != io::ErrorKind::ReadOnlyFilesystem
         {
@@ -227,6 +241,7 @@ fn become_vm(agent: &Arc<Agent>, starter: &Starter, frame: &Frame) -> io::Result
     let identity = hello.identity.as_ref().ok_or(io::ErrorKind::InvalidData)?;
 
     agent.me().failed_growth = starter.enter_disk(&hello.entropy)?;
+    mount_state_directory();
     let covered = agent.me().tools.generators.cover_programs();
     if let Some(failed) = Failed::of("reseed", covered) {
         agent.me().failed_reseed = Some(failed);
@@ -286,7 +301,6 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
     }
 
     let me = agent.me();
-    let identity = hello.identity.as_ref();
     let (incarnation, failed) = me.identity_applied.clone().unwrap_or_default();
     let welcome = Welcome {
         version: if is_compatible { version } else { 0 },
@@ -305,10 +319,7 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
         disk_bytes: grow::known_disk_bytes(),
         follows_steps: true,
         takes_masks: true,
-        has_hooks: Some(
-            !me.settled
-                && identity.is_some_and(|identity| hooks::are_awaited(&agent.root, identity)),
-        ),
+        has_hooks: !me.settled && hooks::owed().are_awaited(&agent.root),
     };
     let answer = Frame {
         session: frame.session,
@@ -378,6 +389,7 @@ fn take_identity(agent: &Arc<Agent>, hello: &Hello, identity: &Identity) -> bool
     agent.me().wants_host_keys |= was_other_vm;
 
     if !agent.me().settled && (is_new || known.is_none()) {
+        hooks::owed().note(&identity, was_other_vm);
         prepare_follow_up(agent, identity);
     }
     is_new && before.is_some()
@@ -471,6 +483,7 @@ async fn settle(agent: Arc<Agent>, identity: Arc<Identity>, word: oneshot::Recei
         let mut me = agent.me();
         match &mut me.identity_applied {
             Some((incarnation, all)) if *incarnation == identity.incarnation => {
+                failed.append(&mut hooks::owed().failed);
                 all.extend(failed.clone());
                 me.settled = true;
                 me.wants_host_keys = false;

@@ -73,7 +73,7 @@ pub async fn settle(
     let finished = first_boot::wait_for_cloud_init(root).await;
     failed.extend(Failed::of("cloud-init", finished));
 
-    failed.extend(hooks::run_due(root, identity).await);
+    hooks::run_owed(root, identity).await;
     failed
 }
 

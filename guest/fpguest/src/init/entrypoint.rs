@@ -8,7 +8,7 @@ use std::{fs, io, os::unix::process::CommandExt as _, process::exit};
 
 use fp_guest::container::Config;
 use rustix::{
-    mount::{MountFlags, mount, mount_bind_recursive},
+    mount::{MountFlags, mount},
     system::{RebootCommand, reboot},
     thread::set_current_timer_slack,
 };
@@ -20,10 +20,7 @@ use super::{
     start::{TERMINAL, open},
     sys::{START, Signals, lead_session},
 };
-use crate::{
-    agent::{restore_links, users::User},
-    state_directory::{IN_DEV, IN_RUN},
-};
+use crate::{agent::users::User, state_directory};
 
 /// Exit code for a program that cannot be started, as in a shell.
 const NOT_STARTED: i32 = 127;
@@ -95,15 +92,10 @@ fn start() -> io::Result<()> {
     Err(io::Error::other(format!("{program}: {error}")))
 }
 
-/// Puts `/run` into memory. systemd would do that, too, but hide the agent's links. The state directory becomes
-/// visible there, too.
+/// Puts `/run` into memory. systemd would do that, too, but hide the link to the agent's directory.
 fn mount_run() -> io::Result<()> {
-    fs::create_dir_all("/run")?;
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
+    fs::create_dir_all("/run")?;
     mount("tmpfs", "/run", "tmpfs", flags, c"mode=0755")?;
-
-    fs::create_dir(IN_RUN)?;
-    mount_bind_recursive(IN_DEV, IN_RUN)?;
-    restore_links();
-    Ok(())
+    state_directory::link()
 }

@@ -8,7 +8,8 @@ use std::{
 };
 
 /// Paths that every fork changes by itself. `ssh_host_*` is skipped as well.
-const VOLATILE: [&str; 7] = [
+const VOLATILE: [&str; 8] = [
+    crate::state_directory::IN_ROOT,
     "/dev",
     "/proc",
     "/run",

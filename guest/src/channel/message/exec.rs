@@ -35,6 +35,9 @@ pub struct Exec {
     /// Whether the stream lasts until the output is closed, and its end closes the program's pipes instead of ending it.
     #[prost(bool, tag = "9")]
     pub like_sshd: bool,
+    /// Whether a failed hook of this fork keeps the program from starting.
+    #[prost(bool, tag = "10")]
+    pub needs_hooks: bool,
 }
 
 /// An entry of [`Exec::env`] for the product's own helpers: their unfinished input ends in a fork, instead of staying open.

@@ -213,9 +213,10 @@ pub struct Welcome {
     /// The size of the root disk when its file system last grew, or at the boot. 0 if that is unknown.
     #[prost(uint64, tag = "16")]
     pub disk_bytes: u64,
-    /// Whether the follow-up steps include hooks of the image. An older agent does not say.
-    #[prost(bool, optional, tag = "21")]
-    pub has_hooks: Option<bool>,
+    /// Whether the follow-up steps include hooks for which calls must wait. False in an older agent, whose hooks last until
+    /// their background programs end.
+    #[prost(bool, tag = "21")]
+    pub has_hooks: bool,
 }
 
 /// The beginning of the name of each step that concerns a fork's hooks.
@@ -232,6 +233,12 @@ pub struct Failed {
 }
 
 impl Failed {
+    /// Describes the first of `steps` that is a hook.
+    pub fn first_hook(steps: &[Self]) -> Option<String> {
+        let hook = steps.iter().find(|one| one.step.starts_with(HOOK_STEP))?;
+        Some(format!("{} has failed: {}", hook.step, hook.reason))
+    }
+
     /// Returns the failure of `step`, if its result is one.
     pub fn of(step: &str, result: Result<(), impl ToString>) -> Option<Self> {
         let reason = result.err()?.to_string();

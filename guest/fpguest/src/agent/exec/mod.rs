@@ -22,7 +22,7 @@ use std::{
 use fp_guest::channel::{
     link::Stream,
     message::{
-        Continue, Exec, FromProgram, INPUT_ENDS_IN_FORKS, Received, ToProgram, program::End,
+        Continue, Exec, Failed, FromProgram, INPUT_ENDS_IN_FORKS, Received, ToProgram, program::End,
     },
     mux::Broken,
     resumable::RESUME_TIMEOUT,
@@ -147,6 +147,12 @@ async fn start(
     stream: &mut Stream,
     registered: &mut Registered,
 ) -> io::Result<Program> {
+    if request.needs_hooks
+        && let Some((_, failed)) = &agent.me().identity_applied
+        && let Some(failure) = Failed::first_hook(failed)
+    {
+        return Err(io::Error::other(failure));
+    }
     if agent.purpose() == Some(Purpose::SandboxTest) {
         sandbox::run_like_command(&mut request)?;
     }

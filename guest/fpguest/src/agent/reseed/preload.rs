@@ -22,7 +22,7 @@ use tokio::io::{Interest, unix::AsyncFd};
 use super::library;
 use crate::{
     agent::kernel,
-    state_directory::{self, IN_DEV, IN_RUN, PUBLIC},
+    state_directory::{self, IN_DEV, IN_ROOT, IN_RUN, PUBLIC},
 };
 
 pub const VARIABLE: &str = "LD_PRELOAD";
@@ -37,7 +37,7 @@ pub(super) struct Preload(pub &'static str);
 
 impl Preload {
     /// The directories in which some agent has kept the list.
-    const ALL: [Self; 3] = [Self(IN_DEV), Self(IN_RUN), Self(PUBLIC)];
+    const ALL: [Self; 4] = [Self(IN_DEV), Self(IN_ROOT), Self(IN_RUN), Self(PUBLIC)];
 
     fn of_guest() -> Self {
         Self(state_directory::find())
@@ -103,10 +103,11 @@ fn has_link(root: &Path) -> bool {
     Preload::ALL.iter().any(|one| one.is_linked(root))
 }
 
-/// True if the file of the system at `root` is empty, or is one of our links.
+/// True if the file of the system at `root` has no entries, or is one of our links.
 fn is_replaceable(root: &Path) -> bool {
-    let file = root.join(&FILE[1..]).symlink_metadata();
-    file.is_ok_and(|file| file.is_file() && file.len() == 0) || has_link(root)
+    let file = root.join(&FILE[1..]);
+    let is_regular = file.symlink_metadata().is_ok_and(|found| found.is_file());
+    has_link(root) || is_regular && fs::read(file).is_ok_and(|text| text.trim_ascii().is_empty())
 }
 
 /// Returns the value of [`VARIABLE`] for a program of the guest, or `None` if it needs no change. `value_of` looks up the
@@ -156,8 +157,12 @@ pub(super) fn cover_guest() -> io::Result<()> {
 pub fn restore_link() -> io::Result<()> {
     let preload = Preload::of_guest();
     let root = Path::new("/");
-    let is_free = || is_replaceable(root) || fs::symlink_metadata(FILE).is_err();
-    if preload.is_linked(root) || !is_free() || !library::is_installed(&preload.home()) {
+    if preload.is_linked(root) {
+        // truncate(2) causes no event for which the agent watches.
+        return read_list(preload).map(drop);
+    }
+    let is_free = is_replaceable(root) || fs::symlink_metadata(FILE).is_err();
+    if !is_free || !library::is_installed(&preload.home()) {
         return Ok(());
     }
 
@@ -165,25 +170,28 @@ pub fn restore_link() -> io::Result<()> {
     preload.link(root)
 }
 
-/// Handles what a user writes through the link. New entries would be lost at the next boot, so a file with them replaces
-/// the link. If the user has emptied the list, it gets our entry back.
+/// Returns the user's entries in the list. If the list is empty, it gets our entry back.
+fn read_list(preload: Preload) -> io::Result<String> {
+    let list = String::from_utf8_lossy(&fs::read(preload.list())?).into_owned();
+    if list.trim().is_empty() {
+        // Appending cannot overwrite an entry that the user adds at this moment.
+        let mut file = File::options().append(true).open(preload.list())?;
+        file.write_all((preload.entry() + "\n").as_bytes())?;
+    }
+    Ok(list.replace(&preload.entry(), "").trim_start().to_owned())
+}
+
+/// What a user writes through the link would be lost at the next boot. So a file with those entries replaces the link.
 async fn follow_writes(writes: &AsyncFd<OwnedFd>) -> io::Result<()> {
     loop {
         let take_events = |writes: &OwnedFd| Ok(read(writes, &mut [0; 256])?);
         writes.async_io(Interest::READABLE, take_events).await?;
 
-        let preload = Preload::of_guest();
-        let list = String::from_utf8_lossy(&fs::read(preload.list())?).into_owned();
-        let without = |list: String, one: &Preload| list.replace(&one.entry(), "");
-        let own = Preload::ALL.iter().fold(list.clone(), without);
-        if !own.trim().is_empty() {
+        let own = read_list(Preload::of_guest())?;
+        if !own.is_empty() {
             let new = format!("{FILE}.new");
-            library::write(Path::new(&new), own.trim_start().as_bytes())?;
+            library::write(Path::new(&new), own.as_bytes())?;
             fs::rename(new, FILE)?;
-        } else if own == list {
-            // Appending cannot overwrite an entry that the user adds at this moment.
-            let mut file = File::options().append(true).open(preload.list())?;
-            file.write_all((preload.entry() + "\n").as_bytes())?;
         }
     }
 }

@@ -19,7 +19,7 @@ use super::{
     library::{self, COUNTER, SYSGENID},
     preload::{Preload, SWITCH, VARIABLE},
 };
-use crate::state_directory::{self, IN_DEV};
+use crate::state_directory::{self, IN_DEV, PUBLIC};
 
 const NAME: &str = "runc";
 const CONFIG: &str = "config.json";
@@ -50,8 +50,7 @@ pub fn run() -> io::Result<Infallible> {
     }
 
     let path = env::var_os("PATH").unwrap_or_default();
-    let others =
-        env::split_paths(&path).filter(|directory| !directory.starts_with(state_directory::find()));
+    let others = env::split_paths(&path).filter(|directory| !directory.starts_with(PUBLIC));
     let others = env::join_paths(others).map_err(io::Error::other)?;
     Err(Command::new(NAME).args(&words).env("PATH", others).exec())
 }
