@@ -1,4 +1,4 @@
-"""Checks that the library reseeds generators that the guests of the other tests lack. test_programs.py has the setup."""
+"""Checks that the library reseeds generators that other tests' guests lack. test_programs.py has the setup."""
 import os
 import subprocess
 from pathlib import Path

@@ -6,8 +6,9 @@ use std::{fs, path::PathBuf};
 use crate::repository;
 
 /// Folders of the tests whose modules the filters name.
-const PROGRAMS: [&str; 10] = [
+const PROGRAMS: [&str; 11] = [
     "agent/apply/tests/like_git",
+    "guest/fpguest/src",
     "qemu/src",
     "qemu/tests/engine",
     "raft/tests/consensus",
