@@ -76,10 +76,12 @@ fn a_fork_has_its_own_version_through_its_whole_life() -> anyhow::Result<()> {
     );
     fp(&cluster, "layer rm v2")?.refused(&["layer", "VM new"])?;
 
+    // The reset discards the fork's changes, and its hook prepares the parent's snapshot again.
+    in_app(&cluster, "new", "touch discarded")?;
     fp(&cluster, "vm reset new --to web@warm")?.success()?;
     assert_eq!(
         in_app(&cluster, "new", "ls; echo mine >note")?,
-        "many v2.txt version"
+        "many seen v2.txt version"
     );
     for step in [
         "snapshot create new own; layer mount new /srv/app=v1; vm reset new --to new@own",
