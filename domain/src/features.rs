@@ -4,8 +4,8 @@
 //! it stays enabled. Until then no proposal may use it, and `apply` must not act on it
 //! ([`crate::State::has_feature`]). The name of a released feature never changes.
 //!
-//! Releases up to 0.7.0 added many features each. A running cluster has all of them, see [`crate::migrate`]. Only this
-//! crate asks for them, because it replays logs that were written before they were enabled.
+//! Releases up to 0.7.0 added many features each. A running cluster has all features up to 0.8.0, see [`crate::migrate`]. Only
+//! this crate asks for them, because it replays logs that were written before they were enabled.
 
 use std::{
     collections::BTreeSet,
@@ -17,12 +17,12 @@ use std::{
 use crate::layout::{LayoutError, Reader, Stored, Writer};
 
 /// All that 0.8.0 changes in the state and its rules.
-pub const RELEASE_0_8: &str = "release-0.8";
+pub(crate) const RELEASE_0_8: &str = "release-0.8";
 
 /// All that 0.9.0 changes in the state and its rules.
 pub const RELEASE_0_9: &str = "release-0.9";
 
-/// The features of 0.7.0. Agents and clients of that release look for these names in every node's report.
+/// The features of 0.7.0. An agent of 0.8.0 looks for these names in every node's report.
 pub(crate) const UP_TO_0_7: [&str; 50] = [
     "boot-disk",
     "bucket",

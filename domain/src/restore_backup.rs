@@ -249,7 +249,7 @@ impl State {
     /// Prepares the newest remaining state for further use, so only lost nodes can have acted on later changes. Deletes
     /// all join tokens, since they may have been used in the meantime.
     pub fn recover(&mut self, now: Millis, users: Users) {
-        self.migrate();
+        self.migrate(now);
 
         let from = self.newest().saturating_sub(SKEW);
         let before = self.forgotten.as_ref();

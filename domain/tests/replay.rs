@@ -14,7 +14,7 @@
 
 use std::{fs, path::Path};
 
-use domain::{Actor, Migrate, Proposal, State, Users, apply, check, codec, features};
+use domain::{Actor, Migrate, Proposal, SecondCopies, State, Users, apply, check, codec, features};
 
 struct Log {
     release: String,
@@ -37,7 +37,7 @@ fn logs() -> Vec<Log> {
             added: paragraphs.next().unwrap(),
         });
     }
-    assert!(logs.len() >= 7, "the log of a release is missing");
+    assert!(logs.len() >= 8, "the log of a release is missing");
     logs
 }
 
@@ -72,33 +72,44 @@ fn a_snapshot_after_any_entry_changes_nothing() {
     }
 }
 
+fn migrated(state: &State, command: Migrate) -> State {
+    let mut state = state.clone();
+    let proposal = Proposal {
+        request: None,
+        by: Actor::cluster(),
+        now: state.newest(),
+        command: command.into(),
+    };
+    apply(&mut state, &proposal).unwrap();
+    state
+}
+
 #[test]
-fn a_migration_gives_what_the_upgrade_to_0_7_gave() {
+fn a_migration_gives_what_the_upgrades_to_0_8_gave() {
     for log in logs() {
         let mut old = State::new();
         replay(&mut old, &log.written);
         let mut upgraded = old.clone();
         replay(&mut upgraded, &log.added);
-        assert_eq!(old.needs_migration(), *log.release < *"0.7.0");
+        assert_eq!(old.needs_migration(), *log.release < *"0.8.0");
 
-        let mut migrated = old.clone();
-        let proposal = Proposal {
-            request: None,
-            by: Actor::cluster(),
-            now: old.newest(),
-            command: Migrate {}.into(),
-        };
-        apply(&mut migrated, &proposal).unwrap();
+        let halfway = migrated(&old, Migrate { reaches_0_8: false });
+        assert_eq!(halfway.features, upgraded.features, "{}", log.release);
+        assert_eq!(
+            (&halfway.vms, &halfway.snapshots),
+            (&old.vms, &old.snapshots)
+        );
+
         let mut restored = old.clone();
         restored.restore_backup(old.newest(), Users::Keep);
-
-        for state in [&migrated, &restored] {
+        upgraded.features.insert("release-0.8".to_owned());
+        for state in [&migrated(&old, Migrate::CURRENT), &restored] {
             check(state).unwrap();
             assert_eq!(state.version, upgraded.version, "{}", log.release);
             assert_eq!(state.features, upgraded.features, "{}", log.release);
             assert_eq!(state.certificates, upgraded.certificates, "{}", log.release);
+            assert_eq!(state.second_copies, SecondCopies::All, "{}", log.release);
         }
-        assert_eq!((migrated.vms, migrated.snapshots), (old.vms, old.snapshots));
         assert!(features::supported().is_superset(&upgraded.features));
     }
 }

@@ -354,7 +354,7 @@ impl AgentCgroup {
 /// Returns the group that systemd has delegated for the VMs, or else the root of cgroup v2.
 ///
 /// The VMs have a unit of their own. From version 258 on, systemd starts a process in the top group of its unit, and the
-/// kernel refuses that while groups below have controllers. So an agent whose own unit holds its VMs, as in release 0.6.0,
+/// kernel refuses that while groups below have controllers. So an agent whose own unit holds its VMs
 /// cannot restart while one of them runs.
 fn default_parent(root: &Path) -> PathBuf {
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();

@@ -39,7 +39,11 @@ pub struct Copies {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmMigrationRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ConfirmMigrationResponse {}
+pub struct ConfirmMigrationResponse {
+    /// False from an agent of 0.8.0, whose migration ends at the state of 0.7.0.
+    #[prost(bool, tag = "1")]
+    pub reaches_0_8: bool,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchImageRequest {
     /// Id of the image.
@@ -357,21 +361,6 @@ pub struct ReceiveVmRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReceiveVmResponse {}
-#[derive(Clone, PartialEq, ::prost::Message)]
-#[prost(skip_debug)]
-pub struct HandSecretsRequest {
-    /// Id of the operation.
-    #[prost(string, tag = "1")]
-    pub operation: ::prost::alloc::string::String,
-    /// See `ForkRequest.secrets`.
-    #[prost(btree_map = "string, bytes", tag = "2")]
-    pub secrets: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::bytes::Bytes,
-    >,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HandSecretsResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchAuthorityRequest {
     /// SHA-256 of the authority's certificate.
@@ -670,8 +659,6 @@ crate::rpc::codec::payload!(ObserveRequest);
 crate::rpc::codec::payload!(ObserveResponse);
 crate::rpc::codec::payload!(PrepareForkRequest);
 crate::rpc::codec::payload!(PrepareForkResponse);
-crate::rpc::codec::payload!(HandSecretsRequest);
-crate::rpc::codec::payload!(HandSecretsResponse);
 crate::rpc::codec::payload!(ReceiveVmRequest);
 crate::rpc::codec::payload!(ReceiveVmResponse);
 crate::rpc::codec::payload!(FetchAuthorityRequest);
@@ -721,7 +708,7 @@ pub mod peer_service_client {
                 request.into_request().map(crate::rpc::client::one),
             )
         }
-        /// Succeeds if the agent can apply the migration of a state from before 0.7.0. Older agents answer UNIMPLEMENTED.
+        /// Says whether the agent can apply the migration of an old state. Agents before 0.8.0 answer UNIMPLEMENTED.
         pub fn confirm_migration(
             &mut self,
             request: impl tonic::IntoRequest<super::ConfirmMigrationRequest>,
@@ -749,17 +736,6 @@ pub mod peer_service_client {
         ) -> crate::rpc::Reply<'_, super::PrepareForkResponse> {
             self.0.call_for_message(
                 "/forkypig.peer.v1.PeerService/PrepareFork",
-                request.into_request().map(crate::rpc::client::one),
-            )
-        }
-        /// Sends a fork's secrets to a node that may carry out the fork, while the cluster has nodes with 0.7.0. Called before
-        /// the fork is proposed, and may be repeated.
-        pub fn hand_secrets(
-            &mut self,
-            request: impl tonic::IntoRequest<super::HandSecretsRequest>,
-        ) -> crate::rpc::Reply<'_, super::HandSecretsResponse> {
-            self.0.call_for_message(
-                "/forkypig.peer.v1.PeerService/HandSecrets",
                 request.into_request().map(crate::rpc::client::one),
             )
         }
@@ -1127,7 +1103,7 @@ pub mod peer_service_server {
             &self,
             request: tonic::Request<super::RenewLeaseRequest>,
         ) -> impl Future<Output = Result<super::RenewLeaseResponse, tonic::Status>> + Send;
-        /// Succeeds if the agent can apply the migration of a state from before 0.7.0. Older agents answer UNIMPLEMENTED.
+        /// Says whether the agent can apply the migration of an old state. Agents before 0.8.0 answer UNIMPLEMENTED.
         fn confirm_migration(
             &self,
             request: tonic::Request<super::ConfirmMigrationRequest>,
@@ -1143,12 +1119,6 @@ pub mod peer_service_server {
             &self,
             request: tonic::Request<super::PrepareForkRequest>,
         ) -> impl Future<Output = Result<super::PrepareForkResponse, tonic::Status>> + Send;
-        /// Sends a fork's secrets to a node that may carry out the fork, while the cluster has nodes with 0.7.0. Called before
-        /// the fork is proposed, and may be repeated.
-        fn hand_secrets(
-            &self,
-            request: tonic::Request<super::HandSecretsRequest>,
-        ) -> impl Future<Output = Result<super::HandSecretsResponse, tonic::Status>> + Send;
         /// Moves a VM to this node, which fetches the VM's files from the caller. The caller first sends requests while the VM
         /// runs, then one last request when the VM is paused. Returns when the files announced so far have arrived, or, after
         /// the last request, when the VM lives on this node. FAILED_PRECONDITION if the move is not possible, UNAVAILABLE
@@ -1403,14 +1373,6 @@ pub mod peer_service_server {
                 call.receive_message(Box::new(move |request| {
                     Box::pin(async move {
                         let answer = T::prepare_fork(&service, server::decode(request)?).await?;
-                        Ok(tonic::Response::new(server::one(Box::new(answer))))
-                    })
-                }))
-            }
-            "/forkypig.peer.v1.PeerService/HandSecrets" => {
-                call.receive_message(Box::new(move |request| {
-                    Box::pin(async move {
-                        let answer = T::hand_secrets(&service, server::decode(request)?).await?;
                         Ok(tonic::Response::new(server::one(Box::new(answer))))
                     })
                 }))

@@ -5717,7 +5717,7 @@ crate::rpc::codec::payload!(CreateBuildRequest);
 crate::rpc::codec::payload!(Build);
 crate::rpc::codec::payload!(UploadArchiveRequest);
 crate::rpc::codec::payload!(UploadArchiveResponse);
-crate::rpc::codec::payload!(StartBuildRequest, find_needs);
+crate::rpc::codec::payload!(StartBuildRequest);
 crate::rpc::codec::payload!(ReadBuildRequest);
 crate::rpc::codec::payload!(ReadBuildResponse);
 crate::rpc::codec::payload!(ListBuildsRequest);

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt};
 use prost::bytes::Bytes;
 
 use crate::{
-    peer::{FetchAuthorityResponse, HandSecretsRequest},
+    peer::FetchAuthorityResponse,
     v1::{CreateSecretRequest, ForkRequest, JoinResponse, RegistryLogin, StoreSecrets},
 };
 
@@ -110,16 +110,6 @@ impl fmt::Debug for CreateSecretRequest {
     }
 }
 
-impl fmt::Debug for HandSecretsRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { operation, secrets } = self;
-        f.debug_struct("HandSecretsRequest")
-            .field("operation", operation)
-            .field("secrets", &Names(secrets))
-            .finish()
-    }
-}
-
 impl fmt::Debug for FetchAuthorityResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { key: _ } = self;
@@ -161,12 +151,8 @@ mod tests {
         let secrets = BTreeMap::from([("key".to_owned(), Bytes::from_static(b"hunter2"))]);
         let fork = ForkRequest {
             source: "web".into(),
-            secrets: secrets.clone(),
-            ..Default::default()
-        };
-        let hand = HandSecretsRequest {
-            operation: "01A".into(),
             secrets,
+            ..Default::default()
         };
         let secret = Bytes::from_static(b"hunter2");
         let joined = JoinResponse {
@@ -181,7 +167,6 @@ mod tests {
         for text in [
             format!("{fork:?}"),
             format!("{fork:#?}"),
-            format!("{hand:?}"),
             format!("{joined:?}"),
         ] {
             assert!(text.contains("key"), "{text}");

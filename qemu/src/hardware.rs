@@ -190,7 +190,7 @@ pub enum Device {
     /// Linux polls the missing ports for two seconds during each boot, which causes 20,000 exits to QEMU.
     Rtc,
     /// UEFI firmware instead of a BIOS, for a `q35` that boots from its disk. The firmware keeps its variables in the
-    /// guest's memory, so they end with the process. Only for clusters with nodes of 0.7.0, and in their snapshots.
+    /// guest's memory, so they end with the process. Only in guests that were booted before 0.8.0, and their snapshots.
     Uefi,
     /// UEFI firmware that keeps its variables in flash memory, which QEMU writes to a file of the VM.
     UefiFlash,

@@ -107,9 +107,6 @@ pub struct VmRecord {
     /// Whether devices of the host may be plugged in.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_devices: bool,
-    /// Always true for a new process. Agents of 0.7.0 read it after a downgrade.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub uses_proxy: bool,
     /// Whether the process has no network stack, and only the files that the agent lends it. False in records from
     /// 0.4.0 or earlier. The agent does not start while such a process runs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -337,7 +334,6 @@ mod tests {
             merge_memory: false,
             exits: ExitHistory::default(),
             has_devices: false,
-            uses_proxy: false,
             is_confined: false,
         }
     }

@@ -286,7 +286,7 @@ fn cycles_are_found_through_exports_and_paths() {
     assert_eq!(cycles("use crate::a::{self}; pub struct B(a::A);"), 2);
 }
 
-/// A running cluster has the format and all features of 0.7.0. `domain` keeps their constants private, so only a literal or
+/// A running cluster has the format and all features of 0.8.0. `domain` keeps their constants private, so only a literal or
 /// the state's own fields could ask for them.
 #[test]
 fn only_the_domain_asks_for_old_features() {
@@ -300,13 +300,7 @@ fn only_the_domain_asks_for_old_features() {
     let found = String::from_utf8(grep.stdout).unwrap();
     assert!(found.contains("has_feature("), "grep has found nothing");
 
-    let allowed = [
-        "RELEASE_0_8",
-        "has_feature(feature)",
-        "has_feature(one)",
-        "fn has_feature(",
-        "version: state.version",
-    ];
+    let allowed = ["RELEASE_0_9", "has_feature(one)", "version: state.version"];
     let is_allowed = |line: &&str| allowed.iter().any(|text| line.contains(text));
     let others = Vec::from_iter(found.lines().filter(|line| !is_allowed(line)));
     assert!(others.is_empty(), "{others:#?}");

@@ -357,19 +357,6 @@ impl ClusterAccess {
         }
         Ok(())
     }
-
-    /// Returns true if the cluster has a feature.
-    pub(super) async fn has_feature(
-        &self,
-        feature: &str,
-        deadline: Instant,
-    ) -> Result<bool, ApiError> {
-        // A feature is never disabled, so only its absence can be out of date.
-        if !self.state().has_feature(feature) {
-            self.raft.read_barrier(deadline).await?;
-        }
-        Ok(self.state().has_feature(feature))
-    }
 }
 
 /// The move or the capture because of which a command was refused.

@@ -12,16 +12,13 @@ use control::operations::{ExpectedChildren, Parent};
 use domain::{
     Actor, Candidate, Constraints, DeleteVm, Fork, ForkSource, MAX_CHILDREN, NodeId, ObjectKind,
     Operation, OperationId, PlacementRequest, Placing, Problem, Rejection, Response, Size, State,
-    features::RELEASE_0_8, memory_of_children, names, places_of_boots, places_of_fork,
+    memory_of_children, names, places_of_boots, places_of_fork,
 };
 use proto::v1::{ForkRequest, ForkResponse, ForkedVm};
 use tokio::{sync::oneshot, time::Instant};
 use trust::audit;
 use ulid::Ulid;
-use vms::{
-    Vms,
-    secrets::{self, ForkSecrets},
-};
+use vms::secrets::{self, ForkSecrets};
 
 use super::{
     call::{request_key, unexpected},
@@ -32,7 +29,6 @@ use super::{
     lease::lifetime,
     queue::{RoomRequest, is_shortage},
     reachable,
-    secrets::hand_over,
     subjects::{forked, with_volumes},
     vault::{self, policy_change},
     wake::Waker,
@@ -206,7 +202,6 @@ from_node! {
     Forker {
         cluster: ClusterAccess,
         host: Arc<Host>,
-        vms: Arc<Vms>,
         coordinator: Coordinator,
         waker: Waker,
     }
@@ -289,7 +284,6 @@ impl Forker {
 
         let egress = policy_change(&self.cluster, request.egress.as_ref(), deadline).await?;
         let serving = serving(
-            &self.cluster,
             request.sleep_after_ms,
             request.sandbox.as_ref(),
             request.keep.as_ref(),
@@ -357,7 +351,7 @@ impl Forker {
         Ok(renewed)
     }
 
-    /// Puts the encrypted secrets into a fork, or hands them over while nodes with 0.7.0 remain.
+    /// Puts the encrypted secrets into a fork.
     async fn add_secrets(
         &self,
         by: &Actor,
@@ -366,33 +360,10 @@ impl Forker {
         deadline: Instant,
     ) -> Result<(), ApiError> {
         command.has_secrets = true;
-        if self.cluster.has_feature(RELEASE_0_8, deadline).await? {
-            let vault = vault::open(&self.cluster, deadline).await?;
-            command.secrets = secrets::encrypt(&vault, &by.owner, secrets)
-                .map_err(|error| ApiError::Internal(error.to_string()))?;
-            return Ok(());
-        }
-
-        // If the source is unknown, the proposal fails with the right error.
-        let source = locate_source(
-            &self.cluster.state(),
-            by,
-            &command.source,
-            &command.candidates,
-        );
-        let only_node = source
-            .ok()
-            .map(|(node, _)| node)
-            .filter(|_| command.placing == Placing::WithSource);
-        hand_over(
-            &self.cluster,
-            &self.vms,
-            command,
-            only_node,
-            secrets,
-            deadline,
-        )
-        .await
+        let vault = vault::open(&self.cluster, deadline).await?;
+        command.secrets = secrets::encrypt(&vault, &by.owner, secrets)
+            .map_err(|error| ApiError::Internal(error.to_string()))?;
+        Ok(())
     }
 
     /// Proposes a fork, and waits for its end.

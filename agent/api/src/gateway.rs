@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use domain::{
     self, CertificateId, CreateKey, Response as Outcome, RevokeCertificate, Sandbox, Serving,
-    ServingChange, SetServing, features::RELEASE_0_8, names,
+    ServingChange, SetServing, names,
 };
 use proto::v1::{
     self, Certificate, CreateKeyRequest, ListKeysRequest, ListKeysResponse, RevokeKeyRequest,
@@ -125,7 +125,6 @@ impl GatewayService for GatewayApi {
 
 /// Reads how the VMs of a request are served. `keep` is the lifetime in that request.
 pub(super) fn serving(
-    cluster: &ClusterAccess,
     sleep_after_ms: u64,
     sandbox: Option<&v1::Sandbox>,
     keep: Option<&v1::Keep>,
@@ -146,7 +145,7 @@ pub(super) fn serving(
 
     let renewed_ttl = match keep.and_then(|keep| keep.how_long.as_ref()) {
         _ if !renews_ttl => None,
-        Some(HowLong::TtlMs(ttl)) => cluster.state().has_feature(RELEASE_0_8).then_some(*ttl),
+        Some(HowLong::TtlMs(ttl)) => Some(*ttl),
         _ => return Err(invalid("renewsTtl", "needs keep.ttlMs")),
     };
 

@@ -9,9 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use client::{bisect::Bisection, diff::Comparison, failure::Failure, reach::Reach};
 use control::{builds::Builds, node::Settings};
-use domain::{
-    Actor, ObjectName, Owned as _, Role, SetCheckpoints, State, features::RELEASE_0_8, names,
-};
+use domain::{Actor, ObjectName, Owned as _, Role, SetCheckpoints, State, names};
 use futures::{Stream, StreamExt as _, stream};
 use proto::{
     rpc::Answers,
@@ -171,7 +169,7 @@ impl HistoryService for HistoryApi {
             }
         };
         let mut limits = convert::history::limits(request.checkpoints.unwrap_or_default(), current);
-        if !limits.is_on() && current.count > 0 && state.has_feature(RELEASE_0_8) {
+        if !limits.is_on() && current.count > 0 {
             limits = current;
             limits.is_off = true;
         }

@@ -54,7 +54,6 @@ mod replicate;
 mod resize;
 mod saving;
 mod screen;
-mod secrets;
 mod session;
 mod snapshot;
 mod space;

@@ -7,8 +7,7 @@ use common::host::Host;
 use control::operations::{ExpectedChildren, Parent};
 use domain::{
     CancelMap, DeleteMap, ForkSource, MapId, MapJob, Millis, ObjectKind, OperationId, Owned as _,
-    Published, Rejection, Response as Outcome, StartMap, egress::PolicyChange,
-    features::RELEASE_0_8, names,
+    Published, Rejection, Response as Outcome, StartMap, egress::PolicyChange, names,
 };
 use prost::Message as _;
 use proto::{
@@ -67,10 +66,8 @@ impl MapService for MapApi {
             time => time,
         };
         let mut job = job(request, egress);
-        if self.cluster.state().has_feature(RELEASE_0_8) {
-            let vault = super::vault::open_or_create(&self.cluster, deadline).await?;
-            map_program::encrypt(vault.as_ref(), &mut job)?;
-        }
+        let vault = super::vault::open_or_create(&self.cluster, deadline).await?;
+        map_program::encrypt(vault.as_ref(), &mut job)?;
 
         let operation = OperationId::from_ulid(Ulid::generate().0);
         let state = self.cluster.state();

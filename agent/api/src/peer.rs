@@ -15,13 +15,13 @@ use proto::{
         CancelCallRequest, CancelCallResponse, ConfirmMigrationRequest, ConfirmMigrationResponse,
         Copies, DescribeFileRequest, DescribeFileResponse, EndStepRequest, EndStepResponse,
         EnforceEgressRequest, EnforceEgressResponse, FetchAuthorityRequest, FetchAuthorityResponse,
-        FetchImageRequest, FetchImageResponse, GrowDiskRequest, GrowDiskResponse,
-        HandSecretsRequest, HandSecretsResponse, HurrySyncRequest, HurrySyncResponse,
-        MeasureSpaceRequest, ObserveRequest, ObserveResponse, PrepareForkRequest,
-        PrepareForkResponse, PruneNodeRequest, PruneNodeResponse, ReadConsoleRequest,
-        ReadConsoleResponse, ReadFileRequest, ReadFileResponse, ReadJournalRequest,
-        ReadJournalResponse, ReceiveVmRequest, ReceiveVmResponse, RenewLeaseRequest,
-        RenewLeaseResponse, WaitGuestRequest, WaitGuestResponse, peer_service_server::PeerService,
+        FetchImageRequest, FetchImageResponse, GrowDiskRequest, GrowDiskResponse, HurrySyncRequest,
+        HurrySyncResponse, MeasureSpaceRequest, ObserveRequest, ObserveResponse,
+        PrepareForkRequest, PrepareForkResponse, PruneNodeRequest, PruneNodeResponse,
+        ReadConsoleRequest, ReadConsoleResponse, ReadFileRequest, ReadFileResponse,
+        ReadJournalRequest, ReadJournalResponse, ReceiveVmRequest, ReceiveVmResponse,
+        RenewLeaseRequest, RenewLeaseResponse, WaitGuestRequest, WaitGuestResponse,
+        peer_service_server::PeerService,
     },
     rpc::Answers,
     v1::{
@@ -36,7 +36,7 @@ use storage::{Storage, transfer};
 use tokio::time::Instant;
 use tonic::{Request, Status, Streaming};
 use trust::identity::DataDir;
-use vms::{Vms, guest::wait::Waited, secrets};
+use vms::{Vms, guest::wait::Waited};
 
 use super::{
     build_node::BuildNode,
@@ -57,11 +57,7 @@ use super::{
     wait::{self, Waiter},
 };
 use crate::steps::Steps;
-use crate::{
-    convert,
-    errors::{ApiError, invalid},
-    parts::from_node,
-};
+use crate::{convert, errors::invalid, parts::from_node};
 
 from_node! {
     /// Implements `PeerService`.
@@ -210,21 +206,6 @@ impl PeerService for PeerApi {
         self.guest_api.copy_out_here(request).await
     }
 
-    async fn hand_secrets(
-        &self,
-        request: Request<HandSecretsRequest>,
-    ) -> Result<HandSecretsResponse, Status> {
-        let request = request.into_inner();
-        let operation = request
-            .operation
-            .parse::<domain::OperationId>()
-            .map_err(|_| malformed_id())?;
-        if let Some(secrets) = secrets::take(request.secrets).map_err(ApiError::from)? {
-            self.vms.handed_secrets.put(operation, secrets);
-        }
-        Ok(HandSecretsResponse {})
-    }
-
     async fn receive_vm(
         &self,
         request: Request<ReceiveVmRequest>,
@@ -336,7 +317,7 @@ impl PeerService for PeerApi {
         &self,
         _: Request<ConfirmMigrationRequest>,
     ) -> Result<ConfirmMigrationResponse, Status> {
-        Ok(ConfirmMigrationResponse {})
+        Ok(ConfirmMigrationResponse { reaches_0_8: true })
     }
 
     async fn hurry_sync(

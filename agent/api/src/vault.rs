@@ -5,7 +5,7 @@ use std::sync::Arc;
 use base64::{Engine as _, prelude::BASE64_STANDARD_NO_PAD};
 use common::cluster::vault::{self, OpenVault};
 use control::node::Node;
-use domain::{Actor, ENCRYPTED_LINE, egress::PolicyChange, features::RELEASE_0_8};
+use domain::{Actor, ENCRYPTED_LINE, egress::PolicyChange};
 use proto::v1::EgressPolicy;
 use tokio::time::Instant;
 
@@ -33,9 +33,7 @@ pub(super) async fn open_or_create(
 
 /// Creates the vault for a VM that gets checkpoints. Its first step may run when the cluster has no leader.
 pub(super) async fn prepare_for_steps(cluster: &ClusterAccess, deadline: Instant) {
-    if cluster.state().has_feature(RELEASE_0_8)
-        && let Err(error) = open_or_create(cluster, deadline).await
-    {
+    if let Err(error) = open_or_create(cluster, deadline).await {
         tracing::debug!(%error, "the vault is left to the first step");
     }
 }

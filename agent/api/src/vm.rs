@@ -344,8 +344,7 @@ impl VmService for VmApi {
         {
             spec::complete_schedule(new, current);
         }
-        let snapshots =
-            spec::schedule_change(&self.cluster.state(), schedule, request.stop_snapshots)?;
+        let snapshots = spec::schedule_change(schedule, request.stop_snapshots)?;
         self.cluster.await_heartbeats(deadline).await?;
         let command = ProtectVm {
             vm: request.vm,
@@ -452,13 +451,7 @@ impl VmApi {
             prepare_for_steps(cluster, deadline).await;
         }
         let sandbox = request.sandbox.as_ref();
-        let serving = serving(
-            cluster,
-            request.sleep_after_ms,
-            sandbox,
-            keep,
-            request.renews_ttl,
-        )?;
+        let serving = serving(request.sleep_after_ms, sandbox, keep, request.renews_ttl)?;
 
         let image = self.image(by, &request.image, deadline).await?;
         let boots_from_disk = image
@@ -484,9 +477,7 @@ impl VmApi {
             spec,
             labels: request.labels.clone(),
             life: lifetime,
-            schedule: request
-                .snapshots
-                .map(|new| spec::schedule(&cluster.state(), new)),
+            schedule: request.snapshots.map(spec::schedule),
             ha,
             group: Some(request.group.clone()).filter(|group| !group.is_empty()),
             node_ports,

@@ -74,7 +74,6 @@ pub fn classify(status: &Status) -> CallFailure {
     }
 }
 
-/// Agents of 0.7.0 name no cause. Their calls are repeated too, so that none fails during an upgrade.
 fn is_at_deadline(status: &Status) -> bool {
     let cause = status
         .get_details_error_info()

@@ -1,4 +1,4 @@
-//! Upgrades a cluster from before 0.7.0, whose agents must all be replaced together.
+//! Upgrades a cluster from before 0.8.0, whose agents must all be replaced together.
 //!
 //! Until the state is migrated, this agent only takes part in the consensus: its background tasks and its proposals wait.
 //! It proposes the migration unless an older agent answers. A node that is down does not count. If that node returns with
@@ -32,13 +32,13 @@ pub(super) async fn run(cluster: &Cluster) -> anyhow::Result<Infallible> {
         let older = Vec::from_iter(join_all(answers).await.into_iter().flatten());
         anyhow::ensure!(
             older.is_empty(),
-            "this cluster is older than 0.7.0, so it cannot be upgraded host by host: stop the agents on {}, install this \
+            "this cluster is older than 0.8.0, so it cannot be upgraded host by host: stop the agents on {}, install this \
              version on all hosts, and start them again. No data was changed",
             older.join(", ")
         );
 
-        tracing::info!("migrating the state of a cluster from before 0.7.0");
-        cluster.report(Migrate {}.into()).await;
+        tracing::info!("migrating the state of a cluster from before 0.8.0");
+        cluster.report(Migrate::CURRENT.into()).await;
     }
     std::future::pending().await
 }
@@ -53,5 +53,9 @@ async fn is_older(cluster: &Cluster, node: NodeId) -> bool {
         client.confirm_migration(ConfirmMigrationRequest {}),
     )
     .await;
-    matches!(answer, Ok(Err(status)) if status.code() == Code::Unimplemented)
+    match answer {
+        Ok(Ok(response)) => !response.into_inner().reaches_0_8,
+        Ok(Err(status)) => status.code() == Code::Unimplemented,
+        Err(_) => false,
+    }
 }

@@ -99,7 +99,7 @@ impl Background {
         self.start_droppable(
             node,
             [
-                async move { vms.handed_secrets.expire().await }.boxed(),
+                async move { vms.lent_secrets.expire().await }.boxed(),
                 copies::run(Arc::clone(node)).boxed(),
                 Arc::clone(&node.storage).repair_uploads().boxed(),
                 async move { match cluster.queue.serve().await {} }.boxed(),

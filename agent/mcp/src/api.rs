@@ -50,9 +50,6 @@ pub enum Error {
     /// The deadline has passed, with this explanation.
     #[error("{0}")]
     TimedOut(String),
-    /// The request is not valid, with this explanation. It has had no effect.
-    #[error("{0}")]
-    Invalid(String),
     /// The gateway or the guest refused, with this explanation.
     #[error("{0}")]
     Refused(String),
@@ -125,20 +122,6 @@ impl Api {
         }
     }
 
-    /// Like [`Self::call`], for a request that makes VMs whose lifetime counts from their last use if `renews`.
-    pub async fn create(&self, method: &str, request: Value, renews: bool) -> Result<Value, Error> {
-        if renews {
-            let mut renewing = request.clone();
-            renewing["renewsTtl"] = true.into();
-            match self.call(method, renewing).await {
-                // An agent of 0.7.0 refuses the field. Any other mistake is refused again.
-                Err(Error::Invalid(_)) => {}
-                outcome => return outcome,
-            }
-        }
-        self.call(method, request).await
-    }
-
     async fn attempt(&self, method: &str, request: Value) -> Result<Value, Error> {
         let mut last = Value::Null;
         self.stream(method, &[request], &mut |answer| last = answer)
@@ -174,7 +157,6 @@ pub(crate) fn refusal(error: &Value) -> Error {
         .as_str()
         .map_or_else(|| error.to_string(), str::to_owned);
 
-    // Agents of 0.7.0 name no cause.
     let info = &error["details"][0]["debug"];
     if info["reason"] == "PENDING" && info["metadata"]["cause"] != "deadline" {
         return Error::Unavailable(message);
@@ -182,7 +164,6 @@ pub(crate) fn refusal(error: &Value) -> Error {
 
     match error["code"].as_str() {
         Some("deadline_exceeded") => Error::TimedOut(message),
-        Some("invalid_argument") => Error::Invalid(message),
         Some("unavailable") => Error::Unavailable(message),
         _ => Error::Refused(message),
     }

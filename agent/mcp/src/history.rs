@@ -239,8 +239,9 @@ pub(crate) async fn dry_run(api: &Api, args: DryRun) -> Result<Value, Error> {
         "readOnlyVolumes": !program.writable_volumes,
         "checkpoints": {"enabled": false},
         "settings": {"forkypig.temporary": "test"},
+        "renewsTtl": true,
     });
-    let forked = api.create("VmService/Fork", request, true).await?;
+    let forked = api.call("VmService/Fork", request).await?;
     let fork = &forked["children"][0];
 
     // A task deletes the fork when this call ends, even if it is cancelled.

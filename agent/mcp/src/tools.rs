@@ -342,9 +342,9 @@ impl Tools {
             "wait": true,
             "screen": (new.screen == Some(true)).then(|| json!({"width": 1280, "height": 800})),
             "network": {"egress": new.network.map(Network::policy)},
+            "renewsTtl": new.minutes.is_none(),
         });
-        let renews = new.minutes.is_none();
-        let created = api.create("VmService/CreateVm", without_nulls(request), renews);
+        let created = api.call("VmService/CreateVm", request);
         Ok(brief(&created.await?).to_string())
     }
 
@@ -489,15 +489,9 @@ impl Tools {
             "volumes": args.volumes,
             "keep": keep(args.minutes),
             "egress": args.network.map(Network::policy),
+            "renewsTtl": args.minutes.is_none(),
         });
-        let mut forked = self
-            .0
-            .create(
-                "VmService/Fork",
-                without_nulls(request),
-                args.minutes.is_none(),
-            )
-            .await?;
+        let mut forked = self.0.call("VmService/Fork", request).await?;
         copy_warnings_to_children(&mut forked);
         Ok(briefs(&forked["children"]).collect::<Value>().to_string())
     }
@@ -586,14 +580,6 @@ async fn read_range(api: &Api, file: &Read, range: &str) -> Result<Vec<u8>, Erro
 
 fn bytes(mib: u32) -> u64 {
     u64::from(mib) << 20
-}
-
-/// Leaves out the fields that the assistant has not set. An agent of 0.7.0 refuses fields that it does not know.
-fn without_nulls(mut request: Value) -> Value {
-    if let Some(fields) = request.as_object_mut() {
-        fields.retain(|_, value| !value.is_null());
-    }
-    request
 }
 
 fn keep(minutes: Option<u32>) -> Value {

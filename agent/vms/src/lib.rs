@@ -8,11 +8,11 @@ mod ending;
 pub mod errors;
 mod first_boot;
 pub mod guest;
-pub mod handed_secrets;
 mod handle;
 pub mod hypervisor;
 pub mod launch;
 pub mod launcher;
+pub mod lent_secrets;
 pub mod network;
 pub mod pace;
 pub mod pager;
@@ -56,8 +56,8 @@ use trust::authority::Authority;
 
 use self::{
     guest::{Contact, Guest, GuestRequest, Introduction, PendingIdentities, identity},
-    handed_secrets::Secrets,
     hypervisor::{Hypervisor, TaskSetup},
+    lent_secrets::Secrets,
     registry::Registry,
     status::{Throttle, VmPhase, VmStatus},
 };
@@ -91,7 +91,7 @@ pub struct Vms {
     asked: mpsc::Sender<GuestRequest>,
     pending_identities: PendingIdentities,
     /// In memory only.
-    pub handed_secrets: Secrets,
+    pub lent_secrets: Secrets,
     pub pace: pace::Pace,
 }
 
@@ -120,7 +120,7 @@ impl Vms {
             volumes,
             asked,
             pending_identities: PendingIdentities::default(),
-            handed_secrets: Secrets::default(),
+            lent_secrets: Secrets::default(),
             pace: Default::default(),
         }
     }
@@ -269,9 +269,9 @@ impl Vms {
     pub async fn borrow_secrets(&self, vm: VmId) {
         if let Some(handle) = self.get(vm)
             && let Ok(stream) = handle.guest().open(What::Secrets(GetSecrets {}))
-            && let Some(secrets) = handed_secrets::read_answer(stream).await
+            && let Some(secrets) = lent_secrets::read_answer(stream).await
         {
-            self.handed_secrets.put(vm, secrets);
+            self.lent_secrets.put(vm, secrets);
         }
     }
 
@@ -287,12 +287,10 @@ impl Vms {
         let Some(handle) = self.get(vm.id) else {
             return;
         };
-        let secrets = match vm.operation {
-            Some(fork) if vm.has_handed_secrets() => self
-                .handed_secrets
-                .get(fork)
-                .or_else(|| self.handed_secrets.get(vm.id)),
-            _ => secrets::decrypt(state, authority, vm).map(Arc::new),
+        let secrets = if vm.has_handed_secrets() {
+            self.lent_secrets.get(vm.id)
+        } else {
+            secrets::decrypt(state, authority, vm).map(Arc::new)
         };
         let image = state.images.get(&vm.spec.image);
         let agent = image.map(|image| image.guest_agent);

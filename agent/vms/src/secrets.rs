@@ -72,14 +72,6 @@ pub fn take(message: BTreeMap<String, Bytes>) -> Result<Option<Arc<ForkSecrets>>
     Ok((!secrets.is_empty()).then(|| Arc::new(secrets)))
 }
 
-/// Converts secrets for a message to another node.
-pub fn message(secrets: &ForkSecrets) -> BTreeMap<String, Bytes> {
-    secrets
-        .iter()
-        .map(|(key, secret)| (key.clone(), Bytes::from_owner(secret.0.clone())))
-        .collect()
-}
-
 /// Encrypts secrets for the forks of `owner`.
 pub fn encrypt(
     vault: &OpenVault,
@@ -148,7 +140,7 @@ mod tests {
         assert_eq!(take(BTreeMap::new()).unwrap(), None);
         let most = given(&[("a", LONGEST), ("b", LONGEST)]);
         let taken = take(most.clone()).unwrap().unwrap();
-        assert_eq!(message(&taken), most);
+        assert!(taken.values().map(Secret::bytes).eq(most.values()));
     }
 
     #[test]

@@ -165,7 +165,6 @@ def translated() -> Iterator[None]:
         for detail in error.details or ():
             if isinstance(detail, ErrorInfo):
                 message = "; ".join(filter(None, [error.message, detail.metadata["hint"]]))
-                # Agents of 0.7.0 name no cause.
                 is_shutdown = detail.reason == "PENDING" and detail.metadata["cause"] != "deadline"
                 raise Error(message, detail.reason, may_pass or is_shutdown) from None
         raise Error(str(error.message), error.status.name) from None

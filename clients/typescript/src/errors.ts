@@ -74,7 +74,6 @@ export function translated(error: unknown, signal?: AbortSignal): unknown {
   const [info] = error.findDetails(ErrorInfoSchema);
   if (info) {
     const message = [error.rawMessage, info.metadata.hint].filter(Boolean).join("; ");
-    // Agents of 0.7.0 name no cause.
     const isShutdown = info.reason === "PENDING" && info.metadata.cause !== "deadline";
     const mayPass = isShutdown || error.findDetails(RetryInfoSchema).length > 0;
     return new ForkyPigError(message, info.reason, { mayPass });

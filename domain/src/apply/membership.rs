@@ -40,15 +40,19 @@ pub(super) fn found(state: &mut State, now: Millis, command: &Found) -> Outcome 
 
     state.cluster = Some(cluster);
     if !features.is_empty() {
-        state.migrate();
+        state.migrate_to_0_7();
         add_features(state, now, features);
     }
     Ok(Response::Node(add_node(state, now, name, address, None)))
 }
 
-pub(super) fn migrate(state: &mut State) -> Outcome {
+pub(super) fn migrate(state: &mut State, now: Millis, reaches_0_8: bool) -> Outcome {
     if state.needs_migration() {
-        state.migrate();
+        if reaches_0_8 {
+            state.migrate(now);
+        } else {
+            state.migrate_to_0_7();
+        }
     }
     Ok(Response::Done)
 }
@@ -402,7 +406,7 @@ pub(super) fn enable_features(
 }
 
 /// Enables features, and adapts the existing objects to them.
-fn add_features(state: &mut State, now: Millis, features: &BTreeSet<String>) {
+pub(crate) fn add_features(state: &mut State, now: Millis, features: &BTreeSet<String>) {
     if features.contains(SEALED_TOKENS) {
         state.keep_existing_tokens();
     }

@@ -71,6 +71,7 @@ mod volume_mounts;
 mod yielding;
 
 use self::fields::invalid;
+pub(crate) use self::membership::add_features;
 use crate::{
     command::Command,
     events::Before,
@@ -164,7 +165,7 @@ fn command(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Out
 fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
     match command {
         Command::Found(c) => membership::found(state, now, c),
-        Command::Migrate(_) => membership::migrate(state),
+        Command::Migrate(command) => membership::migrate(state, now, command.reaches_0_8),
         Command::CreateToken(c) => membership::create_token(state, now, c),
         Command::RevokeToken(c) => membership::revoke_token(state, &c.id),
         Command::IssueCertificate(c) => membership::issue_certificate(state, now, c),

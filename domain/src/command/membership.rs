@@ -18,9 +18,17 @@ pub struct Found {
     pub features: FeatureSet,
 }
 
-/// Raises an older state to that of 0.7.0: see [`crate::State::needs_migration`]. Agents up to 0.7.0 cannot read this command.
+/// Raises an older state to that of 0.8.0: see [`crate::State::needs_migration`]. Agents up to 0.8.0 cannot read this command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Migrate {}
+pub struct Migrate {
+    /// False in the logs of 0.8.0, whose migration ends at the state of 0.7.0.
+    pub reaches_0_8: bool,
+}
+
+impl Migrate {
+    /// The migration that this release proposes.
+    pub const CURRENT: Self = Self { reaches_0_8: true };
+}
 
 /// Records a join token.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -200,7 +208,7 @@ pub struct StayOnNode {
 
 layouts! {
     struct Found { cluster, name, address; 1: features in base }
-    struct Migrate {}
+    struct Migrate { ; 1: reaches_0_8 in base }
     struct CreateToken { id, key_hash, expires_at, authority; 1: is_ephemeral in "ephemeral-nodes" }
     struct RevokeToken { id }
     struct IssueCertificate { id, name, owner, role, expires_at, authority, replace }

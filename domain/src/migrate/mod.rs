@@ -1,4 +1,4 @@
-//! The door for old data. [`formats`] reads old records, and [`State::migrate`] raises an old state to that of 0.7.0 in one
+//! The door for old data. [`formats`] reads old records, and [`State::migrate`] raises an old state to that of 0.8.0 in one
 //! step. Other crates therefore know only states with format 3 and all features of that release.
 //!
 //! | old data | raised by |
@@ -11,20 +11,30 @@
 
 pub(crate) mod formats;
 
+use std::collections::BTreeSet;
+
 use crate::{
-    features::{SEALED_TOKENS, UP_TO_0_7},
+    Millis,
+    apply::add_features,
+    features::{RELEASE_0_8, SEALED_TOKENS, UP_TO_0_7},
     model::State,
     version::THIRD,
 };
 
 impl State {
-    /// True for a founded cluster that lacks a feature of 0.7.0.
+    /// True for a founded cluster that lacks a feature of 0.8.0.
     pub fn needs_migration(&self) -> bool {
-        self.cluster.is_some() && !UP_TO_0_7.iter().all(|feature| self.has_feature(feature))
+        let mut features = UP_TO_0_7.into_iter().chain([RELEASE_0_8]);
+        self.cluster.is_some() && !features.all(|feature| self.has_feature(feature))
     }
 
-    /// Raises the state to that of 0.7.0. Does not ask what the nodes support, so that a lost node cannot hold it back.
-    pub(crate) fn migrate(&mut self) {
+    /// Raises the state to that of 0.8.0. Does not ask what the nodes support, so that a lost node cannot hold it back.
+    pub(crate) fn migrate(&mut self, now: Millis) {
+        self.migrate_to_0_7();
+        add_features(self, now, &BTreeSet::from([RELEASE_0_8.to_owned()]));
+    }
+
+    pub(crate) fn migrate_to_0_7(&mut self) {
         self.version = self.version.max(THIRD);
         self.keep_existing_tokens();
         self.features.extend(UP_TO_0_7.map(str::to_owned));

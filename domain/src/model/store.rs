@@ -85,7 +85,7 @@ pub struct Uploaded {
 pub enum SecondCopies {
     Off,
     /// Paused sandboxes, and the snapshots of sandboxes. The setting of a cluster before
-    /// [`crate::features::RELEASE_0_8`], which changes it to `All`.
+    /// 0.8.0, which changes it to `All`.
     #[default]
     Sandboxes,
     /// All suspended VMs, named snapshots and images.

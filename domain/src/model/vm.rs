@@ -348,7 +348,7 @@ impl InGroup {
 }
 
 impl Vm {
-    /// True for a fork with secrets from before [`crate::features::RELEASE_0_8`]. Only its guest keeps them.
+    /// True for a fork with secrets from before 0.8.0. Only its guest keeps them.
     pub fn has_handed_secrets(&self) -> bool {
         self.has_secrets && self.secrets.is_empty()
     }

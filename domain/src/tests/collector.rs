@@ -130,7 +130,7 @@ impl Simulation {
             };
             simulation.world.report_capacity(node, capacity);
         }
-        simulation.send(Migrate {});
+        simulation.send(Migrate::CURRENT);
         while let Some(upgrade) = simulation.world.state.next_upgrade() {
             simulation.send(upgrade);
         }

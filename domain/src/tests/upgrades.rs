@@ -247,11 +247,12 @@ fn a_new_cluster_starts_with_the_present_rules() {
 #[test]
 fn a_migration_does_not_wait_for_nodes_but_the_next_release_does() {
     let mut world = World::new();
-    world.install(1, &[features::RELEASE_0_8]);
+    world.install(1, &[features::RELEASE_0_9]);
+    world.ok(Migrate { reaches_0_8: false });
     assert!(world.state.needs_migration());
 
-    world.ok(Migrate {});
+    world.ok(Migrate::CURRENT);
     assert!(!world.state.needs_migration());
     assert_eq!(world.state.next_upgrade(), None);
-    assert_eq!(world.nodes_without(features::RELEASE_0_8), ["n2"]);
+    assert_eq!(world.nodes_without(features::RELEASE_0_9), ["n2"]);
 }

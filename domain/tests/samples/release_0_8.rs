@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use domain::{features::RELEASE_0_8, *};
+use domain::*;
+
+const RELEASE_0_8: &str = "release-0.8";
 
 pub fn proposal() -> (String, Proposal) {
     let used = SetServing {
@@ -66,14 +68,19 @@ pub fn added_to(mut state: State) -> (String, State) {
     (RELEASE_0_8.to_owned(), state)
 }
 
-pub fn founding_and_migration() -> [(String, Proposal); 2] {
+pub fn founding_and_migration() -> [(String, Proposal); 3] {
     let found = Found {
         cluster: ClusterId(0x11),
         name: "n1".into(),
         address: "h1:7000".into(),
         features: [RELEASE_0_8.to_owned()].into(),
     };
-    [("found", found.into()), ("migrate", Migrate {}.into())].map(|(name, command)| {
+    let commands = [
+        ("found", found.into()),
+        ("migrate", Migrate { reaches_0_8: false }.into()),
+        ("migrate-to", Migrate::CURRENT.into()),
+    ];
+    commands.map(|(name, command)| {
         let proposal = Proposal {
             command,
             ..proposal().1

@@ -94,7 +94,6 @@ fn generate_api(out: &Path) -> anyhow::Result<()> {
             ".forkypig.v1.RegistryLogin",
             ".forkypig.v1.StoreSecrets",
             ".forkypig.peer.v1.FetchAuthorityResponse",
-            ".forkypig.peer.v1.HandSecretsRequest",
         ])
         .compile_fds(descriptors)?;
     Ok(())

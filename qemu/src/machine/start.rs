@@ -236,7 +236,6 @@ pub fn new_record(engine: &Engine, launch: &Launch, tmpfs: Option<&Tmpfs>) -> Vm
         stays_paused: false,
         has_seed: launch.seed.is_some(),
         has_devices: false,
-        uses_proxy: true,
         is_confined: true,
         merge_memory: engine.merge_memory,
         exits: launch.exits.clone(),

@@ -1,7 +1,6 @@
 //! Agents of two releases in one cluster: the oldest agent limits the features that the cluster uses. Nodes are
 //! upgraded one after another while VMs run and the cluster is in use. Afterwards the older agent is refused.
 
-mod migration;
 mod released;
 
 use std::{
@@ -28,24 +27,6 @@ fn statuses(cluster: &Cluster) -> anyhow::Result<Vec<(bool, String)>> {
         ))
     };
     cluster.agents.iter().map(look).collect()
-}
-
-/// Checks that all agents have the same state, byte for byte. Returns a node's status.
-fn same_state(cluster: &Cluster) -> anyhow::Result<Value> {
-    let mut all = wait_for("all nodes to apply the same entries", TIMEOUT, || {
-        let all = cluster.agents.iter().map(|agent| agent.json(&["status"]));
-        let all = all.collect::<anyhow::Result<Vec<Value>>>()?;
-        Ok(all
-            .iter()
-            .all(|one| one["appliedIndex"] == all[0]["appliedIndex"])
-            .then_some(all))
-    })?;
-    anyhow::ensure!(
-        all.iter()
-            .all(|one| one["stateDigest"] == all[0]["stateDigest"]),
-        "{all:#?}"
-    );
-    Ok(all.remove(0))
 }
 
 /// Restarts a node with the newer agent.

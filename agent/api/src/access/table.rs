@@ -305,7 +305,6 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("RenewLease", NODE),
             ("Observe", NODE),
             ("PrepareFork", NODE),
-            ("HandSecrets", NODE),
             ("ReceiveVm", NODE),
             ("FetchAuthority", NODE),
             ("FetchImage", NODE),

@@ -106,9 +106,7 @@ impl Draft {
         let image = images.find_or_add(self.image(manifest));
         let mut spec = vm_spec(manifest, image, content.accelerator);
         self.attach_layers(manifest, &mut images, &mut spec);
-        if state.has_feature(domain::features::RELEASE_0_8) {
-            spec.attachments.volumes = missing_volumes(manifest);
-        }
+        spec.attachments.volumes = missing_volumes(manifest);
 
         ImportSnapshot {
             operation: OperationId::from_ulid(Ulid::generate().0),

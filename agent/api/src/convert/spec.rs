@@ -6,10 +6,9 @@ use common::cluster::clock::timestamp;
 use domain::{
     Accelerator, Attach, ContainerSettings, FirstBoot, GuestAgent, Ha, Limits,
     MAX_RESIZABLE_MEMORY, MachineModel, Nested, Network, RestartPolicy, Schedule, ScheduleChange,
-    Size, State, Unready, Vm, VmSpec,
+    Size, Unready, Vm, VmSpec,
     compatible::PORTABLE_CPU,
     egress::{Policy, Scope},
-    features::RELEASE_0_8,
 };
 use proto::v1;
 
@@ -191,13 +190,11 @@ fn limits_message(limits: &Limits) -> v1::Limits {
 const KEPT: u32 = 3;
 
 /// Converts a request's schedule for snapshots.
-pub fn schedule(state: &State, schedule: v1::SnapshotSchedule) -> Schedule {
-    // Agents of 0.7.0 refuse a schedule without a number of copies.
-    let fewest = u32::from(!state.has_feature(RELEASE_0_8));
+pub fn schedule(schedule: v1::SnapshotSchedule) -> Schedule {
     Schedule {
         every: schedule.every_ms,
         keep: unless_zero(schedule.keep).unwrap_or(KEPT),
-        replicas: schedule.replicas.max(fewest),
+        replicas: schedule.replicas,
     }
 }
 
@@ -232,11 +229,10 @@ pub fn ha(policy: v1::OnHostLoss) -> Result<Option<bool>, ApiError> {
 
 /// Converts a request's change of the schedule for snapshots. `None` if there is no change.
 pub fn schedule_change(
-    state: &State,
     snapshots: Option<v1::SnapshotSchedule>,
     stop: bool,
 ) -> Result<Option<ScheduleChange>, ApiError> {
-    match (snapshots.map(|new| schedule(state, new)), stop) {
+    match (snapshots.map(schedule), stop) {
         (Some(_), true) => Err(invalid(
             "stopSnapshots",
             "cannot be combined with snapshots",

@@ -1,7 +1,7 @@
 //! Encrypts the command lines of steps. Users put passwords into them, and the state is in every backup.
 
 use common::cluster::vault::OpenVault;
-use domain::{State, features::RELEASE_0_8, short_line};
+use domain::{State, short_line};
 use proto::v1;
 use tokio::time::Instant;
 
@@ -13,22 +13,19 @@ const UNKNOWN: &str = "(the command is not known)";
 /// Converts command lines to the form of [`domain::Step::command`], and back.
 pub struct CommandLines {
     vault: Option<OpenVault>,
-    /// False while agents of 0.7.0 remain, which would show the encrypted text.
-    encrypts: bool,
 }
 
 impl CommandLines {
     pub fn of(cluster: &ClusterAccess, state: &State) -> Self {
         Self {
             vault: OpenVault::open(state, &cluster.authority()),
-            encrypts: state.has_feature(RELEASE_0_8),
         }
     }
 
     /// Like [`Self::of`], but first creates the vault if there is none.
     pub async fn for_storing(cluster: &ClusterAccess, deadline: Instant) -> Result<Self, ApiError> {
         let mut lines = Self::of(cluster, &cluster.state());
-        if lines.encrypts && lines.vault.is_none() {
+        if lines.vault.is_none() {
             lines.vault = vault::open_or_create(cluster, deadline).await?;
         }
         Ok(lines)
@@ -46,7 +43,7 @@ impl CommandLines {
 
     pub fn stored(&self, command: &str) -> Result<String, ApiError> {
         let line = short_line(command);
-        if !self.encrypts || line.is_empty() {
+        if line.is_empty() {
             return Ok(line);
         }
 

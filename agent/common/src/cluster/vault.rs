@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use domain::{BucketSettings, CreateVault, State, Vault, Vm, features::RELEASE_0_8};
+use domain::{BucketSettings, CreateVault, State, Vault, Vm};
 use egress::control::{Hidden, SignerKeys};
 use store::Secrets;
 use trust::{
@@ -58,14 +58,11 @@ pub fn key_for(
     old: &Authority,
     new: &Authority,
 ) -> Result<Vec<u8>, EncryptionError> {
-    let Some(mut keys) = keys(state, old) else {
+    let Some(keys) = keys(state, old) else {
         return Ok(Vec::new());
     };
-    // A node of 0.7.0 expects a single key.
-    if state.has_feature(RELEASE_0_8) {
-        let added = Zeroizing::new(EncryptionKey::generate()?);
-        keys = Zeroizing::new([&keys[..], &*added].concat());
-    }
+    let added = Zeroizing::new(EncryptionKey::generate()?);
+    let keys = Zeroizing::new([&keys[..], &*added].concat());
     EncryptionKey::of(new)?.encrypt(KEY, &keys)
 }
 
@@ -222,7 +219,6 @@ mod tests {
     fn founded() -> (State, Authority) {
         let authority = Authority::create(ulid::Ulid::from_parts(1, 1)).unwrap();
         let mut state = State::new();
-        state.features.insert(RELEASE_0_8.to_owned());
         state.vault = Some(Arc::new(create(&authority).unwrap().vault));
         (state, authority)
     }
@@ -282,15 +278,5 @@ mod tests {
             assert!(of_new.of_successor.is_some() && of_new.of_successor != before);
             (old, before) = (new, of_new.of_successor);
         }
-    }
-
-    #[test]
-    fn a_cluster_with_nodes_of_0_7_keeps_its_single_key() {
-        let (mut state, old) = founded();
-        state.features.clear();
-        let new = replace(&mut state, &old);
-        assert_eq!(keys(&state, &new), keys(&state, &old));
-        let secrets = token_secrets(&state, &new);
-        assert_eq!(secrets.usual, secrets.of_successor);
     }
 }

@@ -10,28 +10,18 @@
 //!
 //! So no guest runs twice. The commit takes a round trip, which a fork hides behind the loading of its children.
 
-use std::time::Duration;
-
 use domain::{ClaimVms, OperationId};
 use os::failpoint;
-use tokio::time::{Instant, sleep};
 use vms::errors::OperationError;
 
 use super::job::{Job, Services, open_children, open_operation};
-
-/// How long a node with 0.7.0 may take to hand the secrets of a fork to the new node of its children.
-const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Makes sure that no other node starts the children of `job`. Their guests must not run before this has succeeded.
 pub(super) async fn before_start(job: &Job<'_>) -> Result<(), OperationError> {
     let numbers = job.children();
     let mut children = numbers.iter().filter_map(|number| job.child(*number));
-    let Some(tentative) = children.find(|child| child.tentative.is_some()) else {
+    if !children.any(|child| child.tentative.is_some()) {
         return Ok(());
-    };
-    if tentative.has_handed_secrets() {
-        wait_for_secrets(job).await;
     }
 
     failpoint::reached("fork.unclaimed");
@@ -76,20 +66,5 @@ pub(super) async fn children_here(services: &Services, id: OperationId) -> Vec<u
         if cluster.report(claim.into()).await != Some(Ok(())) {
             return Vec::new();
         }
-    }
-}
-
-/// A guest that starts without its secrets reports them as lost.
-async fn wait_for_secrets(job: &Job<'_>) {
-    let deadline = Instant::now() + SECRETS_TIMEOUT;
-    while job
-        .services
-        .vms
-        .handed_secrets
-        .get(job.operation.id)
-        .is_none()
-        && Instant::now() < deadline
-    {
-        sleep(POLL_INTERVAL).await;
     }
 }

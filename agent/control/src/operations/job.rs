@@ -12,7 +12,7 @@ use common::{
 };
 use domain::{
     AppLayers, CHILD_BYTES, ChildResult, Content, Operation, OperationId, OperationKind,
-    OperationState, ReportChildren, Snapshot, State, Vm, features::RELEASE_0_8,
+    OperationState, ReportChildren, Snapshot, State, Vm,
 };
 use os::failpoint;
 use qemu::{console::keep_before, hardware::Hardware};
@@ -99,8 +99,7 @@ impl Services {
         operation: &Operation,
         timeline: &Timeline,
     ) -> Result<OperationPriority<'_>, OperationError> {
-        let is_refusable = self.cluster.state().is_refusable(operation);
-        if !is_refusable || !self.cluster.state().has_feature(RELEASE_0_8) {
+        if !self.cluster.state().is_refusable(operation) {
             return Ok(self.priority(operation, timeline).await);
         }
 

@@ -609,10 +609,7 @@ fn command_for(node: &Node, step: DrainStep) -> domain::Command {
             mode: CaptureMode::Auto,
             expires_at,
             boots_on_resume: false,
-            is_rescue: node
-                .cluster
-                .state()
-                .has_feature(domain::features::RELEASE_0_8),
+            is_rescue: true,
         }
         .into(),
         DrainStep::Stop(vm) => SetPower {

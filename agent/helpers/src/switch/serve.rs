@@ -159,7 +159,6 @@ async fn talk(shared: &Arc<Shared>, mut agent: UnixStream) -> io::Result<()> {
             problem: carry_out(shared, request)
                 .err()
                 .map(|error| error.to_string()),
-            shares_rates: true,
         };
         agent.write_all(&line(&answer)?).await?;
     }

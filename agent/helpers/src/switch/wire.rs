@@ -31,9 +31,6 @@ pub enum ToAgent {
     Done {
         /// The reason for a failure; `None` after success.
         problem: Option<String>,
-        /// Always true. An agent of 0.7.0 replaces a switch that does not say so.
-        #[serde(default)]
-        shares_rates: bool,
     },
 }
 

@@ -8,7 +8,6 @@ use domain::{
     Nested, Network, PlainHardware, State, Vm, VmSpec,
     compatible::{self, Misfit},
     cpu_model,
-    features::RELEASE_0_8,
 };
 use qemu::{
     hardware::{self, Device, GuestFeatures, Hardware, MachineType},
@@ -37,12 +36,7 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
         hardware.devices.push(Device::Generation);
     }
     if image.firmware == Some(Firmware::Uefi) {
-        // A node of 0.7.0 cannot load a snapshot with the flash memory.
-        hardware.devices.push(if state.has_feature(RELEASE_0_8) {
-            Device::UefiFlash
-        } else {
-            Device::Uefi
-        });
+        hardware.devices.push(Device::UefiFlash);
     }
     // Last, so that network cards keep the addresses, and thus the names, that guests from old images have stored.
     if [Device::Disk, Device::Port]

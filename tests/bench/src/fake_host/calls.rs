@@ -129,13 +129,6 @@ impl PeerService for Calls {
         Ok(PrepareForkResponse {})
     }
 
-    async fn hand_secrets(
-        &self,
-        _: Request<HandSecretsRequest>,
-    ) -> Result<HandSecretsResponse, Status> {
-        without_guests()
-    }
-
     async fn receive_vm(&self, _: Request<ReceiveVmRequest>) -> Result<ReceiveVmResponse, Status> {
         without_guests()
     }
@@ -192,7 +185,7 @@ impl PeerService for Calls {
         &self,
         _: Request<ConfirmMigrationRequest>,
     ) -> Result<ConfirmMigrationResponse, Status> {
-        Ok(ConfirmMigrationResponse {})
+        Ok(ConfirmMigrationResponse { reaches_0_8: true })
     }
 
     async fn hurry_sync(&self, _: Request<HurrySyncRequest>) -> Result<HurrySyncResponse, Status> {

@@ -5,17 +5,22 @@ use std::{
     os::unix::fs::PermissionsExt as _,
     path::Path,
     process::Command,
-    sync::atomic::{AtomicBool, AtomicU32, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU32, Ordering},
+    },
     thread,
 };
 
 use anyhow::Context as _;
+use common::backup::Backup;
 use harness::{
-    cluster::{Cluster, TIMEOUT},
+    cluster::{Cluster, TIMEOUT, free_port},
     fpagent, lineage, wait_for,
 };
+use serde_json::Value;
 
-use super::{pids, restart, same_state};
+use super::{pids, restart};
 
 /// The commit of 0.8.0.
 const RELEASE: &str = "03a1774";
@@ -77,6 +82,24 @@ fn add_objects(cluster: &Cluster, through: usize, files: &Path) -> anyhow::Resul
         &files.display().to_string(),
         &format!("layer{through}"),
     ])
+}
+
+/// Checks that all agents have the same state, byte for byte. Returns a node's status.
+fn same_state(cluster: &Cluster) -> anyhow::Result<Value> {
+    let mut all = wait_for("all nodes to apply the same entries", TIMEOUT, || {
+        let all = cluster.agents.iter().map(|agent| agent.json(&["status"]));
+        let all = all.collect::<anyhow::Result<Vec<Value>>>()?;
+        Ok(all
+            .iter()
+            .all(|one| one["appliedIndex"] == all[0]["appliedIndex"])
+            .then_some(all))
+    })?;
+    anyhow::ensure!(
+        all.iter()
+            .all(|one| one["stateDigest"] == all[0]["stateDigest"]),
+        "{all:#?}"
+    );
+    Ok(all.remove(0))
 }
 
 /// A client that forks and deletes the forks, through any node.
@@ -191,4 +214,121 @@ fn a_cluster_is_upgraded_node_by_node_while_it_forks() -> anyhow::Result<()> {
     }
     lineage::share_then_differ(&lineage::histories(&cluster, &names)?);
     Ok(())
+}
+
+/// The feature that an older cluster lacks in the next test.
+const MISSING: &str = "release-0.8";
+
+/// Makes a cluster of the released agents older than 0.8.0: it gets a state without one feature, and a lost node that
+/// holds that feature back.
+fn make_older(cluster: &mut Cluster, released: &str) -> anyhow::Result<()> {
+    let file = cluster.folder().join("older.fpbackup");
+    let path = file.display().to_string();
+    cluster.node(1).fp(&["backup", &path])?.success()?;
+
+    let mut backup = Backup::read(&fs::read(&file)?)?;
+    let mut lost = domain::Node::new(4, "lost", &format!("127.0.0.1:{}", free_port()?), 0);
+    let mut capacity = backup.state.nodes[&1]
+        .capacity
+        .clone()
+        .context("no capacity")?;
+    capacity.features.remove(MISSING);
+    lost.capacity = Some(capacity);
+    backup.state.features.remove(MISSING);
+    backup.state.nodes.insert(4, Arc::new(lost));
+    backup.state.next_node = 5;
+    fs::write(&file, backup.to_bytes())?;
+
+    cluster
+        .agents
+        .iter_mut()
+        .try_for_each(|agent| agent.terminate())?;
+    let offline = |number: usize, args: &[&str]| -> anyhow::Result<Value> {
+        let mut command = Command::new(released);
+        command
+            .args(args)
+            .args(["--yes", "-o", "json", "--data-dir"]);
+        let output = command.arg(&cluster.node(number).data).output()?;
+        anyhow::ensure!(output.status.success(), "{output:?}");
+        Ok(serde_json::from_slice(&output.stdout)?)
+    };
+    let restored = offline(1, &["restore", &path, "--keep-certificates"])?;
+    let incarnation = restored["incarnation"].as_str().context("no incarnation")?;
+    for number in [2, 3] {
+        offline(number, &["recover", "--follow", incarnation])?;
+    }
+    start_all(cluster, released)
+}
+
+fn start_all(cluster: &mut Cluster, program: &str) -> anyhow::Result<()> {
+    for agent in &mut cluster.agents {
+        agent.set_program(program);
+        agent.start()?;
+    }
+    cluster
+        .agents
+        .iter_mut()
+        .try_for_each(|agent| agent.wait_answers())?;
+    wait_for("three voters that are online", TIMEOUT, || {
+        let nodes = cluster.node(1).json(&["node", "ls"]).unwrap_or_default();
+        let nodes = nodes["items"].as_array().into_iter().flatten();
+        let voters = nodes.filter(|node| node["role"] == "voter" && node["state"] == "online");
+        Ok((voters.count() == 3).then_some(()))
+    })
+}
+
+#[test]
+fn an_older_cluster_is_upgraded_only_with_all_agents_stopped() -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let released = unpack(directory.path())?;
+    let new = fpagent::binary().display().to_string();
+    let mut cluster = Cluster::start_running(3, &released)?;
+    make_older(&mut cluster, &released)?;
+    cluster.import_minimal("")?;
+    let create = [
+        "vm", "create", "kept", "--image", "minimal", "--node", "node2", "--wait",
+    ];
+    cluster.node(1).fp(&create)?.success()?;
+    let before = pids(&cluster)?;
+    let has_feature = |cluster: &Cluster| -> anyhow::Result<bool> {
+        let status = same_state(cluster)?;
+        Ok(status["features"]
+            .as_array()
+            .context("no features")?
+            .contains(&MISSING.into()))
+    };
+
+    // One new agent among old ones ends with advice, and the old agent can return.
+    let agent = cluster.node_mut(2);
+    agent.terminate()?;
+    agent.set_program(&new);
+    agent.start()?;
+    agent.wait_end()?;
+    let log = agent.log_text();
+    anyhow::ensure!(log.contains("stop the agents on node1, node3"), "{log}");
+    agent.set_program(&released);
+    agent.start()?;
+    agent.wait_answers()?;
+    assert!(!has_feature(&cluster)?);
+
+    cluster
+        .agents
+        .iter_mut()
+        .try_for_each(|agent| agent.terminate())?;
+    start_all(&mut cluster, &new)?;
+    assert!(
+        has_feature(&cluster)?,
+        "the lost node holds the migration back"
+    );
+    assert_eq!(pids(&cluster)?, before);
+    cluster
+        .node(3)
+        .fp(&["fork", "kept", "--name", "child"])?
+        .success()?;
+
+    cluster
+        .node(1)
+        .fp(&["node", "rm", "lost", "--force"])?
+        .success()?;
+    cluster.wait_settled()
 }

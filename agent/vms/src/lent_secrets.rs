@@ -1,12 +1,9 @@
-//! The secrets of forks from before [`domain::features::RELEASE_0_8`], which are not in the state. The node that takes such
-//! a request hands them to the other nodes, which pass them to the guests. Afterwards a guest keeps its own, and lends them
-//! to its node for a reset.
-//!
-//! Only an upgrade from 0.7.0 needs this: for forks while nodes of both versions run, and for the VMs from that time or earlier.
+//! The secrets of forks that were made before 0.8.0. They are not in the state: the guest keeps them, and lends them to its
+//! node for a reset.
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-use domain::{OperationId, VmId};
+use domain::VmId;
 use guest::channel::{link::Stream, message::GuestSecrets};
 use parking_lot::Mutex;
 use tokio::{
@@ -16,7 +13,7 @@ use tokio::{
 
 use crate::secrets::{ForkSecrets, take};
 
-/// How long secrets are kept after they were last handed over.
+/// How long secrets are kept after they were last lent.
 const KEPT: Duration = Duration::from_secs(10 * 60);
 /// How long a reset waits for the secrets of a guest, which may hang.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,29 +34,10 @@ pub(crate) async fn read_answer(stream: Stream) -> Option<Arc<ForkSecrets>> {
     .ok()?
 }
 
-/// Who gets a set of secrets. What a guest has lent must never reach its siblings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Recipient {
-    Children(OperationId),
-    Vm(VmId),
-}
-
-impl From<OperationId> for Recipient {
-    fn from(fork: OperationId) -> Self {
-        Self::Children(fork)
-    }
-}
-
-impl From<VmId> for Recipient {
-    fn from(vm: VmId) -> Self {
-        Self::Vm(vm)
-    }
-}
-
-/// The secrets that this node keeps for forks and resets.
+/// The secrets that this node keeps for resets.
 #[derive(Default)]
 pub struct Secrets {
-    kept: Mutex<BTreeMap<Recipient, StoredSecrets>>,
+    kept: Mutex<BTreeMap<VmId, StoredSecrets>>,
     /// Notified when secrets were added.
     more: Notify,
 }
@@ -72,28 +50,27 @@ struct StoredSecrets {
 impl fmt::Debug for Secrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Secrets")
-            .field("operations", &self.kept.lock().len())
+            .field("vms", &self.kept.lock().len())
             .finish()
     }
 }
 
 impl Secrets {
-    /// Keeps secrets for ten minutes. A repeated call extends the time but keeps the first values, so
-    /// that all children get the same secrets.
-    pub fn put(&self, recipient: impl Into<Recipient>, secrets: Arc<ForkSecrets>) {
+    /// Keeps secrets for ten minutes. A repeated call extends the time but keeps the first values.
+    pub fn put(&self, vm: VmId, secrets: Arc<ForkSecrets>) {
         let until = Instant::now() + KEPT;
         self.kept
             .lock()
-            .entry(recipient.into())
+            .entry(vm)
             .and_modify(|kept| kept.until = until)
             .or_insert(StoredSecrets { secrets, until });
         self.more.notify_one();
     }
 
-    /// Returns a recipient's secrets, or `None` if there are none or they have expired.
-    pub fn get(&self, recipient: impl Into<Recipient>) -> Option<Arc<ForkSecrets>> {
+    /// Returns a VM's secrets, or `None` if there are none or they have expired.
+    pub fn get(&self, vm: VmId) -> Option<Arc<ForkSecrets>> {
         let kept = self.kept.lock();
-        let found = kept.get(&recipient.into())?;
+        let found = kept.get(&vm)?;
         (found.until > Instant::now()).then(|| Arc::clone(&found.secrets))
     }
 
@@ -123,7 +100,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn they_are_kept_for_ten_minutes_after_they_came_last() {
         let secrets = Secrets::default();
-        let (first, second) = (OperationId(1), OperationId(2));
+        let (first, second) = (VmId(1), VmId(2));
         let some = |bytes| {
             take([("k".to_owned(), vec![0; bytes].into())].into())
                 .unwrap()
@@ -146,8 +123,8 @@ mod tests {
         );
         tokio::time::advance(KEPT / 2).await;
         assert_eq!((secrets.get(first), secrets.get(second)), (None, None));
-        assert_eq!(format!("{secrets:?}"), "Secrets { operations: 2 }");
+        assert_eq!(format!("{secrets:?}"), "Secrets { vms: 2 }");
         assert_eq!(secrets.sweep(), None);
-        assert_eq!(format!("{secrets:?}"), "Secrets { operations: 0 }");
+        assert_eq!(format!("{secrets:?}"), "Secrets { vms: 0 }");
     }
 }
