@@ -33,7 +33,7 @@ eval "$("$repo/deploy/local-cluster.sh" env --dir "$work")"
 . "$image/image.env"
 "$fpagent" image import tiny --kernel "$image/vmlinuz" --initrd "$image/initrd" --disk "$image/disk.qcow2" \
     --cmdline "$CMDLINE" --ready-line "$READY_LINE"
-cd "$repo/agent/console"
+cd "$repo/agent/services/console"
 if [ "$1" = bench ]; then
     # Users run the browser on another computer. Here the agents, which have a higher priority, would starve it.
     for file in "$work"/node*/agent.pid; do taskset -apc 0 "$(cat "$file")" >/dev/null; done

@@ -132,7 +132,7 @@ install_clients() (
         touch "tests/clients/node_modules/.clients-$sum"
     fi
     [ "$with_linters" = 1 ] && has_node || return 0
-    for folder in agent/console clients/typescript; do
+    for folder in agent/services/console clients/typescript; do
         ! cmp -s $folder/{package-lock.json,node_modules/.installed} || continue
         say "installing the tools of $folder"
         (cd $folder && npm ci --ignore-scripts --loglevel error >/dev/null && cp package-lock.json node_modules/.installed)

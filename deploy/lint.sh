@@ -32,9 +32,9 @@ lint_scripts() {
 }
 
 lint_typescript() (
-    cd agent/console
+    cd agent/services/console
     sha256sum --check --quiet --strict dist/SHA256SUMS ||
-        die "the web console's bundle does not match its sources: run 'npm run build' in agent/console"
+        die "the web console's bundle does not match its sources: run 'npm run build' in agent/services/console"
     if has_node; then
         npm run --silent check
         npm run --silent --prefix "$repo/clients/typescript" check

@@ -61,7 +61,7 @@ install -D -m 644 -t "$root/usr/share/doc/fpagent" "$repo"/{README,CHANGELOG}.md
 # Messages name pages in docs/.
 (cd "$repo" && find docs -name "*.md" -exec install -D -m 644 {} "$root/usr/share/doc/fpagent/{}" \;)
 install -D -m 644 "$repo/LICENSE" "$root/usr/share/doc/fpagent/copyright"
-install -m 644 "$repo/agent/console/dist/licenses.txt" "$root/usr/share/doc/fpagent/console-licenses.txt"
+install -m 644 "$repo/agent/services/console/dist/licenses.txt" "$root/usr/share/doc/fpagent/console-licenses.txt"
 complete() { # SHELL FILE
     mkdir -p "$(dirname "$root/$2")"
     "$fpagent" completion "$1" >"$root/$2"

@@ -2,8 +2,6 @@
 
 use std::{env, path::Path, process::Command};
 
-const REPOSITORY: &str = "../..";
-
 fn main() {
     // Whoever builds sources without a clone can name their commit.
     println!("cargo:rerun-if-env-changed=FP_COMMIT");
@@ -11,7 +9,11 @@ fn main() {
         return;
     }
     // Such sources may lie inside another repository.
-    if !Path::new(REPOSITORY).join(".git").exists() {
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let workspace = package
+        .ancestors()
+        .find(|folder| folder.join("Cargo.lock").exists());
+    if !workspace.is_some_and(|folder| folder.join(".git").exists()) {
         return;
     }
 
@@ -34,11 +36,7 @@ fn main() {
 }
 
 fn git(arguments: &[&str]) -> Option<String> {
-    let output = Command::new("git")
-        .args(["-C", REPOSITORY])
-        .args(arguments)
-        .output()
-        .ok()?;
+    let output = Command::new("git").args(arguments).output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?;
     output.status.success().then(|| text.trim().to_owned())
 }

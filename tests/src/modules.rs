@@ -230,12 +230,34 @@ fn is_feature(line: &str) -> bool {
 }
 
 #[test]
+fn the_folders_of_the_agent_are_its_layers() {
+    const LAYERS: [&str; 4] = ["tools", "services", "node", "fpagent"];
+    let agent = repository().join("agent");
+    let entries = |folder: &Path| {
+        fs::read_dir(folder)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+    };
+    assert_eq!(entries(&agent).count(), LAYERS.len());
+
+    let crates = crates();
+    for folder in entries(&agent).flat_map(|layer| entries(&layer)) {
+        let is_crate = folder.join("Cargo.toml").exists();
+        assert_eq!(crates.contains(&folder), is_crate, "{folder:?}");
+    }
+
+    // With the next test, this keeps a layer from using a later one.
+    let layers = crates.iter().filter_map(|folder| {
+        LAYERS
+            .iter()
+            .position(|layer| folder.starts_with(agent.join(layer)))
+    });
+    assert!(layers.is_sorted());
+}
+
+#[test]
 fn crates_use_only_those_above_them_in_the_architecture() {
     let crates = crates();
-    let siblings = fs::read_dir(repository().join("agent")).unwrap();
-    for folder in siblings.map(|entry| entry.unwrap().path()) {
-        assert_eq!(crates.contains(&folder), folder.join("Cargo.toml").exists());
-    }
     for (at, folder) in crates.iter().enumerate() {
         let manifest = fs::read_to_string(folder.join("Cargo.toml")).unwrap();
         let uses = |name: &str| {

@@ -7,7 +7,7 @@ use crate::repository;
 
 /// Folders of the tests whose modules the filters name.
 const PROGRAMS: [&str; 11] = [
-    "agent/apply/tests/like_git",
+    "agent/tools/apply/tests/like_git",
     "guest/fpguest/src",
     "qemu/src",
     "qemu/tests/engine",

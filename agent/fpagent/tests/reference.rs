@@ -16,7 +16,7 @@ const INTRODUCTION: &str = "\
 # Commands of `fpagent`
 
 The text of `fpagent COMMAND --help` for each command. The options under `fpagent` are accepted by every command. This
-page is generated: correct the texts in `agent/cli/src/args/`, then run
+page is generated: correct the texts in `agent/tools/cli/src/args/`, then run
 `FP_WRITE_DOCS=1 cargo test -p fpagent --test reference`.
 ";
 

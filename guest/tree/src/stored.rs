@@ -8,7 +8,7 @@ use crate::message::{self, Applied, Change, Commit, LENGTH, Node, decode};
 
 /// Each file begins with this and its version. Only those of version 1, from release 0.7.0, have no header.
 const MAGIC: &[u8] = b"fpapply ";
-/// Changes with the stored types. `agent/apply/tests/like_git/records/` has a sample of each version.
+/// Changes with the stored types. `agent/tools/apply/tests/like_git/records/` has a sample of each version.
 const VERSION: u8 = 2;
 
 /// The file `applied`.

@@ -53,7 +53,7 @@ fn main() -> anyhow::Result<()> {
     let out = PathBuf::from(env::args_os().nth(1).context("usage: generator OUT_DIR")?);
     generate_api(&out)?;
 
-    let sandbox = protox::compile(["sandbox.proto"], ["agent/gateway/proto"])?;
+    let sandbox = protox::compile(["sandbox.proto"], ["agent/services/gateway/proto"])?;
     Ok(fs::write(out.join("sandbox.bin"), sandbox.encode_to_vec())?)
 }
 

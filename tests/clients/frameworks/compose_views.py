@@ -46,7 +46,7 @@ def unpack_system(root: Path) -> None:
         image.extract("layer.tar", root, filter="data")
     run("tar", "xf", "layer.tar", cwd=root)
     (root / "layer.tar").unlink()
-    run("install", REPOSITORY / "agent/builder/src/compose/fpservice.sh", f"{root}{SCRIPT}")
+    run("install", REPOSITORY / "agent/tools/builder/src/compose/fpservice.sh", f"{root}{SCRIPT}")
 
 
 def in_place(system: Path, options: Sequence[object], folder: Path, shell: Mapping[str, str]) -> set[str]:

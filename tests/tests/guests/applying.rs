@@ -1,4 +1,4 @@
-//! `fpagent apply` with real guests. `agent/apply/tests` compares the merge itself with Git's.
+//! `fpagent apply` with real guests. `agent/tools/apply/tests` compares the merge itself with Git's.
 
 use std::{fs, path::Path, process::Command, thread};
 

@@ -1,4 +1,4 @@
-//! The web console in Chromium. The tests themselves are in `agent/console/tests`.
+//! The web console in Chromium. The tests themselves are in `agent/services/console/tests`.
 
 use std::{process::Command, time::Duration};
 
@@ -12,7 +12,7 @@ fn playwright(gateways: &Gateways, project: &str) -> Command {
     let mut command = Command::new("npm");
     command
         .args(["test", "--", "--project", project])
-        .current_dir(repository().join("agent/console"))
+        .current_dir(repository().join("agent/services/console"))
         .env("FPAGENT", fpagent::binary())
         .env("FPAGENT_ADDR", gateways.cluster.node(1).address())
         .env("FORKYPIG_URL", format!("http://{}", gateways.addresses[0]));

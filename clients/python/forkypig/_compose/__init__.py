@@ -1,6 +1,6 @@
 """Finds the files and the variables that Compose would take from this computer.
 
-The guest's Compose then reads the unchanged files. `agent/cli/src/commands/build/compose.rs` has the same rules, and
+The guest's Compose then reads the unchanged files. `agent/tools/cli/src/commands/build/compose.rs` has the same rules, and
 `tests/clients/frameworks/test_like_compose.py` compares both with Compose.
 """
 
