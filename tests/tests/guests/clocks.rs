@@ -1,11 +1,15 @@
 //! The time in a guest is right after any order of operations. `deploy/test-hosts.sh kvm` runs this under KVM.
 
+use std::{thread::sleep, time::Duration};
+
 use anyhow::Context as _;
 use harness::{
-    cluster::Cluster,
-    guests::{boot, clock_offset, shell},
+    cluster::{Cluster, TIMEOUT, signal},
+    guests::{boot, clock_offset, ready, shell},
     random::{Random, seed},
+    wait_for,
 };
+use rustix::process::Signal;
 
 /// Loads the guest into a process that stays paused, and captures it there. `{}` stands for a new name.
 const KNOWN_HARD: [&str; 3] = [
@@ -72,5 +76,60 @@ fn no_order_of_pauses_snapshots_moves_and_resumes_turns_a_clock_back() -> anyhow
         assert!(has_advanced, "{order:?} turned {before:?} into {after:?}");
         clock_offset(&cluster, 1, "vm", 1.0)?;
     }
+    Ok(())
+}
+
+/// Returns the numbers in the output of a script.
+fn numbers(cluster: &Cluster, vm: &str, script: &str) -> anyhow::Result<Vec<u64>> {
+    let output = shell(cluster, 1, vm, script)?;
+    Ok(Vec::from_iter(
+        output
+            .split_whitespace()
+            .filter_map(|word| word.parse().ok()),
+    ))
+}
+
+#[test]
+fn a_stall_during_the_boot_does_not_let_a_cpu_oversleep() -> anyhow::Result<()> {
+    let cluster = Cluster::with_guests(1)?;
+    let node = cluster.node(1);
+    node.fp(&["vm", "create", "vm", "--image", "guest", "--cpus", "2"])?
+        .success()?;
+    let pid = wait_for("the VM's process", TIMEOUT, || {
+        let pid = node.json(&["vm", "show", "vm"])?["pid"].as_u64();
+        Ok(pid.filter(|pid| *pid != 0))
+    })?;
+
+    // The kernel measures its timer for 100 ms, early in its boot. One of these stalls falls into that time.
+    for _ in 0..30 {
+        signal(pid.try_into()?, Signal::STOP)?;
+        sleep(Duration::from_secs(1));
+        signal(pid.try_into()?, Signal::CONT)?;
+        sleep(Duration::from_millis(80));
+    }
+    ready(&cluster, 1, "vm")?;
+
+    // The true rate is 2^28. Under KVM, the kernel uses a timer that it need not measure.
+    let rate = numbers(
+        &cluster,
+        "vm",
+        "grep -A 3 'Device: lapic$' /proc/timer_list | grep mult; true",
+    )?;
+    if rate.first().is_none_or(|rate| *rate < 1 << 29) {
+        eprintln!("the kernel has not mismeasured its timer: {rate:?}");
+        return Ok(());
+    }
+
+    // How late a sleep ends depends on the other timers, so count interrupts: about 200, and otherwise about 10.
+    node.fp(&["fork", "vm"])?.success()?;
+    let before = numbers(&cluster, "vm-1", "grep LOC /proc/interrupts")?;
+    sleep(Duration::from_secs(10));
+    let after = numbers(&cluster, "vm-1", "grep LOC /proc/interrupts")?;
+    assert_eq!(after.len(), 2);
+    let is_woken = |(before, after): (&u64, &u64)| after - before > 50;
+    assert!(
+        before.iter().zip(&after).all(is_woken),
+        "{before:?} {after:?}"
+    );
     Ok(())
 }

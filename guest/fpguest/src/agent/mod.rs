@@ -13,6 +13,7 @@ mod hooks;
 mod identity;
 mod inspect;
 pub mod kernel;
+mod late_timers;
 pub mod layers;
 pub mod local;
 mod oom;
@@ -95,7 +96,12 @@ pub fn run() -> io::Result<()> {
     if let Err(error) = oom::protect() {
         eprintln!("fpguest agent: the kernel may kill this agent when memory is short: {error}");
     }
-    drop(runtime.spawn_blocking(|| ()));
+    // This also starts the runtime's first such thread.
+    drop(runtime.spawn_blocking(|| {
+        if let Err(error) = late_timers::bound_delay() {
+            eprintln!("fpguest agent: cannot check the rate of the timer: {error}");
+        }
+    }));
     state_directory::create()?;
     if !starter::is_waiting() {
         mount_state_directory();
