@@ -112,7 +112,7 @@ install_clients() (
     cd "$repo"
     sum=$(cat tests/clients/{requirements.txt,package.json} clients/python/{pyproject.toml,hatch_build.py} \
         examples/undo_agent.txt proto/replace-file.sh proto/proto/forkypig/v1/* | sha256sum | cut -c 1-16)
-    packages=(-c tests/clients/requirements.txt e2b hatchling mypy pytest types-protobuf types-PyYAML) stamp=.local/python/checker-$sum
+    packages=(-c tests/clients/requirements.txt e2b hatchling mypy pytest types-protobuf) stamp=.local/python/checker-$sum
     if [ "$with_all_tests" = 1 ]; then packages=(-r tests/clients/requirements.txt) stamp=.local/python/clients-$sum; fi
     if [ ! -e "$stamp" ] || [ ! -d clients/python/forkypig/v1 ]; then
         say "installing Python packages"

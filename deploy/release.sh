@@ -15,8 +15,8 @@ Makes the files of a release in DIR (default: target/release-files), and prints 
   Containerfile, compose.yaml             the image's recipe, and three nodes for Docker Compose
   fpagent-VERSION-client-x86_64-linux     the client-only programs (deploy/build-client.sh). That for macOS is left
   fpagent-VERSION-client-arm64-macos      out without micromamba or FPAGENT_MACOS
-  forkypig-VERSION-py3-none-any.whl       the Python package
-  forkypig-VERSION.tgz                    the TypeScript package. Left out without Node.js 26 or newer
+  forkypig-VERSION-py3-none-SYSTEM.whl    the Python package with each of these programs, and for `any` without one
+  forkypig-VERSION.tgz                    the TypeScript package with both. Left out without Node.js 26 or newer
   SHA256SUMS                              their checksums, for `sha256sum --check`
 
 First installs missing packages (deploy/deps.sh). Run it on Debian 12, the oldest supported system: the agent
@@ -96,17 +96,8 @@ else
     leave_out "the client for macOS, whose build needs micromamba"
 fi
 
-if has_node; then
-    say "packing the TypeScript package"
-    cp "$repo/LICENSE" "$repo/clients/typescript/"
-    (cd "$repo/clients/typescript" && npm ci --ignore-scripts --loglevel error && npm pack --silent --pack-destination "$files") >&2
-else
-    leave_out "the TypeScript package, whose build needs Node.js 26 or newer, with npm"
-fi
-
-say "building the wheel"
-python3 -m venv "$work/python"
-"$work/python/bin/pip" wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$files" "$repo/clients/python" >&2
+has_node || leave_out "the TypeScript package, whose build needs Node.js 26 or newer, with npm"
+"$repo/deploy/build-packages.sh" "$files" "$files"/fpagent-*-client-*
 
 (cd "$files" && sha256sum -- *) >"$work/SHA256SUMS"
 mv "$work/SHA256SUMS" "$files/"

@@ -1,5 +1,9 @@
-"""Generates forkypig/v1 from the API's .proto files whenever the package is built, so it cannot be out of date."""
+"""Generates forkypig/v1 from the API's .proto files whenever the package is built, so it cannot be out of date.
 
+A release's wheel also has the program FORKYPIG_WHEEL_PROGRAM, for the platform FORKYPIG_WHEEL_PLATFORM.
+"""
+
+import os
 import shutil
 import subprocess
 import sys
@@ -11,6 +15,10 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 class Generate(BuildHookInterface[Any]):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        if program := os.environ.get("FORKYPIG_WHEEL_PROGRAM"):
+            build_data["shared_scripts"][program] = "fpagent"
+            build_data["tag"] = f"py3-none-{os.environ['FORKYPIG_WHEEL_PLATFORM']}"
+
         sources, generated = Path(self.root, "../../proto/proto").resolve(), Path(self.root, "forkypig/v1")
         if not sources.exists() and generated.exists():
             return  # A source distribution contains the generated code.

@@ -7,6 +7,7 @@ from typing import Literal
 
 from google.protobuf import json_format
 
+from . import _program
 from ._api import Api, call
 from ._results import ConflictError, Error
 from .v1 import history_pb2
@@ -34,16 +35,17 @@ async def into_directory(api: Api, request: history_pb2.ApplyRequest, directory:
         "--include-ignored": options.include_ignored, "--again": options.again,
         **{f"--{name}": options.on_conflict == policy for name, policy in POLICIES.items() if name != "stop"},
     }
+    program = _program.find()
     try:
         process = await asyncio.create_subprocess_exec(
-            os.environ.get("FPAGENT") or "fpagent", "apply", "-o", "json", f"--gateway={api.url}",
+            program, "apply", "-o", "json", f"--gateway={api.url}",
             *(switch for switch, is_set in switches.items() if is_set),
             "--", f"{changes.source}:{changes.path}", os.path.join(os.getcwd(), directory),
             env={**os.environ, "FORKYPIG_KEY": api.key},
             stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )
-    except FileNotFoundError:
-        raise Error("an apply to this computer needs the program fpagent: put it on the PATH, or set FPAGENT") from None
+    except OSError as error:
+        raise Error(f"cannot run {program}: {error.strerror}") from None
 
     try:
         output, errors = await process.communicate()

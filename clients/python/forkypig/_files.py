@@ -1,4 +1,4 @@
-"""Writes files wholly or not at all, in guests and on this computer."""
+"""Reads texts, and writes files wholly or not at all, in guests and on this computer."""
 
 import asyncio
 import os
@@ -10,8 +10,20 @@ from importlib.resources import files
 from pathlib import Path
 from typing import BinaryIO
 
+from ._results import BuildError
+
 REPLACE_FILE = files("forkypig.v1").joinpath("replace-file.sh").read_text()
 """A script for guests that writes its input to the file `$1`."""
+
+
+def read_text(file: Path) -> str:
+    """Reads a text as editors save it."""
+    content = file.read_bytes()
+    is_utf16 = content.startswith((b"\xff\xfe", b"\xfe\xff"))
+    try:
+        return content.decode("utf-16" if is_utf16 else "utf-8-sig").replace("\r\n", "\n")
+    except UnicodeDecodeError as error:
+        raise BuildError(f"{file} is not UTF-8: {error}") from None
 
 
 @contextmanager

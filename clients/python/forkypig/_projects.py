@@ -7,23 +7,22 @@ import logging
 import math
 import os
 import re
+import subprocess
 import tempfile
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
-from . import _compose, _dockerfiles, _egress, _local_images
+from . import _egress, _local_images, _program
 from ._api import Api, call
-from ._compose.variables import Shell
 from ._egress import Egress
 from ._images import Progress
 from ._local_images import LocalImage
 from ._results import BuildError, Error
-from ._sources import Sources, read_text
 from .v1 import template_pb2
 
 Logins = Mapping[str, tuple[str, str]]
@@ -32,9 +31,9 @@ Logins = Mapping[str, tuple[str, str]]
 _CHUNK = 256 << 10
 _POLL_SECONDS = 0.3
 _LAST_LINES = 40
-_NO_FOLDER = "/project/default"
-"""Where the guest has a project without a directory."""
+_USAGE_ERROR = 2
 
+_log = logging.getLogger("forkypig")
 _find_image_once = cache(_local_images.find)
 
 
@@ -94,66 +93,93 @@ class Inputs:
     """A project with all that it takes from this computer."""
 
     project: Project
-    sources: Sources
     recipe: template_pb2.BuildProject
-    services: Mapping[str, _compose.Service]
+    services: Mapping[str, dict[str, Any]]
+    """The enabled services. Their `networks` map names to definitions."""
+    images: Sequence[str]
+    pulled_images: Sequence[str]
+    """Images that come from their registries even if the user's Docker has them."""
+    outside: Sequence[str]
+    """The paths outside the project's directory."""
+    files_digest: str
 
     def digest(self) -> str:
-        """Returns a hash of all that a build depends on, except the images in registries. Reads the needed files."""
+        """Returns a hash of all that a build depends on, except the images in registries."""
         project = self.project
         recipe = self.recipe.SerializeToString(deterministic=True).hex()
-        images = [image.id for image in map(_find_image_once, sorted(self.sources.images)) if image]
+        images = [image.id for image in map(_find_image_once, self.images) if image]
         settings = [project.ready, project.cpus, project.memory_mib, project.disk_mib, repr(project.start_egress)]
-        files = self.sources.digest(self.sources.needed)
-        return hashlib.sha256(json.dumps([recipe, images, settings, files]).encode()).hexdigest()
+        return hashlib.sha256(json.dumps([recipe, images, settings, self.files_digest]).encode()).hexdigest()
 
     def starting_with(self, egress: Egress) -> "Inputs":
         return replace(self, project=replace(self.project, start_egress=egress))
 
     def tagged_images(self) -> list[str]:
         """Returns the images that a build gets from registries by their tags."""
-        remote = {name for name in self.sources.images if not _find_image_once(name)}
+        remote = {name for name in self.images if not _find_image_once(name)}
         built = {service.get("image") for service in self.services.values() if "build" in service}
-        return sorted(name for name in remote | self.sources.pulled_images if "@" not in name and name not in built)
+        return sorted(name for name in {*remote, *self.pulled_images} if "@" not in name and name not in built)
 
 
-def read(project: Project) -> Inputs:
-    folder = Path(project.folder).resolve(strict=True) if project.folder else Path(_NO_FOLDER)
+def is_true(value: object) -> bool:
+    """Reads a boolean of a service as Compose does."""
+    return str(value).lower() in ("true", "y", "yes", "on")
+
+
+def read(project: Project, archive: Path | None = None) -> Inputs:
+    """Writes all files to `archive`. Without one, reads only the files that are known to be needed."""
+    folder = str(Path(project.folder).resolve(strict=True)) if project.folder else None
+    request = {"folder": folder, "exclude": project.exclude, "kind": _kind(project, folder), "archive": archive}
+    found = _ask_program(request, {"TMPDIR": str(archive.parent)} if archive else {})
+
+    recipe = template_pb2.BuildProject(variables={**found["variables"], **project.variables})
+    if isinstance(project, Compose):
+        recipe.compose.CopyFrom(template_pb2.ComposeProject(
+            folder_name=found["folder_name"], files=project.files, profiles=project.profiles,
+            sources=template_pb2.ComposeSources(folder=found["folder_in_place"], absent=found["absent"]),
+        ))
+    else:
+        recipe.dockerfile.CopyFrom(template_pb2.DockerfileProject(
+            text=found["text"], arguments=project.arguments, idle_command=project.idle_command,
+        ))
+    digest = found["digest"].removeprefix("sha256:")
+    return Inputs(project, recipe, found["services"], found["images"], found["pulled_images"], found["outside"], digest)
+
+
+def _kind(project: Project, folder: str | None) -> dict[str, Any]:
+    if isinstance(project, Dockerfile):
+        return {"dockerfile": {"text": project.text, "file": project.file, "arguments": dict(project.arguments)}}
+
+    own = os.environ | {"PWD": folder or "/project/default"}
+    given = {**(own if project.environment is None else project.environment), **project.variables}
+    # JSON cannot carry the bytes that are not UTF-8.
+    environment = {name: value for name, value in given.items() if not re.search("[\ud800-\udfff]", name + value)}
+    return {"compose": {
+        "files": project.files, "profiles": project.profiles, "environment": environment,
+        "added_files": dict(project.added_files), "guest_paths": project.guest_paths,
+        "whole_folder": project.whole_folder,
+    }}
+
+
+def _ask_program(request: dict[str, Any], variables: dict[str, str]) -> Any:
+    """The project's variables are part of the request, because in the environment they could control the program."""
+    program = _program.find()
     try:
-        return _read_compose(project, folder) if isinstance(project, Compose) else _read_dockerfile(project, folder)
+        done = subprocess.run(
+            [program, "read-project"], input=json.dumps(request, default=os.fspath), env=os.environ | variables,
+            capture_output=True, encoding="utf-8",
+        )
     except OSError as error:
-        raise BuildError(f"cannot read the project: {error}") from error
+        raise Error(f"cannot run {program}: {error.strerror}") from None
 
-
-def _read_compose(project: Compose, folder: Path) -> Inputs:
-    environment = os.environ | {"PWD": str(folder)} if project.environment is None else project.environment
-    shell = Shell({**environment, **project.variables})
-    sources = Sources(folder, project.exclude, project.added_files, project.guest_paths)
-    services = _compose.add_project(sources, shell, project.files, project.profiles)
-    if project.folder and project.whole_folder:
-        sources.add_context(Path(), "", [])
-
-    found = template_pb2.ComposeSources(folder=folder.as_posix() if sources.is_in_place else "", absent=sources.absent)
-    kind = template_pb2.ComposeProject(
-        folder_name=folder.name, files=project.files, profiles=project.profiles, sources=found,
-    )
-    recipe = template_pb2.BuildProject(compose=kind, variables={**shell.used, **project.variables})
-    return Inputs(project, sources, recipe, services)
-
-
-def _read_dockerfile(project: Dockerfile, folder: Path) -> Inputs:
-    text = project.text or read_text(Path(project.folder or ".", project.file))
-    files = filter(Path.is_file, [folder / f"{project.file}.dockerignore", folder / ".dockerignore"])
-    ignore = next(map(read_text, files), None)
-
-    # The node knows only this name.
-    sources = Sources(folder, project.exclude, {} if ignore is None else {".dockerignore": ignore})
-    sources.images.update(_dockerfiles.images(text, project.arguments))
-    if project.folder:
-        sources.add_context(Path(), ignore or "", _dockerfiles.sources(text))
-
-    kind = template_pb2.DockerfileProject(text=text, arguments=project.arguments, idle_command=project.idle_command)
-    return Inputs(project, sources, template_pb2.BuildProject(dockerfile=kind, variables=project.variables), {})
+    warnings, _, problem = f"\n{done.stderr}".partition("\nfpagent: ")
+    if done.returncode == _USAGE_ERROR:
+        raise Error(f"{program} is older than this package: install a newer one")
+    if done.returncode:
+        raise BuildError(problem.strip()) if problem else Error(f"{program} has failed: {done.stderr.strip()}")
+    for line in warnings.strip().splitlines():
+        _log.warning("%s", line.removeprefix("warning: "))
+    return json.loads(done.stdout)
 
 
 async def build(
@@ -161,40 +187,41 @@ async def build(
     lease: str = "", skip_cache: bool = False, progress: Progress | None = None,
 ) -> str:
     """Returns the id of the snapshot. The build ends with the call, and at the latest with `lease`."""
-    inputs = await asyncio.to_thread(read, project)
-    _announce(inputs)
-
     create = template_pb2.CreateBuildRequest(
         template=template, tags=tags, cpus=project.cpus, memory_bytes=project.memory_mib << 20,
         free_bytes=project.disk_mib << 20,
     )
-    start = template_pb2.StartBuildRequest(project=inputs.recipe, ready_command=project.ready, skip_cache=skip_cache)
+    start = template_pb2.StartBuildRequest(ready_command=project.ready, skip_cache=skip_cache)
     start.project.MergeFrom(template_pb2.BuildProject(
-        archive=await asyncio.to_thread(lambda: inputs.sources.digest(inputs.sources.all())), lease=lease,
-        ready_timeout_ms=math.ceil(project.ready_timeout * 1000), start_egress=_egress.message(project.start_egress),
+        lease=lease, ready_timeout_ms=math.ceil(project.ready_timeout * 1000),
+        start_egress=_egress.message(project.start_egress),
         logins={host: template_pb2.RegistryLogin(user=one[0], password=one[1]) for host, one in (logins or {}).items()},
     ))
 
-    local = {image for name in inputs.sources.images if (image := await asyncio.to_thread(_local_images.find, name))}
-    sent = {image for image in local if not image.is_pinned}
-    while True:
-        try:
-            return await _attempt(api, create, start, inputs.sources, sent, progress)
-        except BuildError as error:
-            # Only the node can tell whether it gets an image from a registry.
-            if not (missing := {image for image in local - sent if _is_about(error, image)}):
-                raise
-            sent |= missing
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        archive = Path(folder, "project.tar")
+        inputs = await asyncio.to_thread(read, project, archive)
+        _announce(inputs)
+        start.project.MergeFrom(inputs.recipe)
+        start.project.archive = inputs.files_digest
+
+        local = {image for name in inputs.images if (image := await asyncio.to_thread(_local_images.find, name))}
+        sent = {image for image in local if not image.is_pinned}
+        while True:
+            try:
+                return await _attempt(api, create, start, archive, sent, progress)
+            except BuildError as error:
+                # Only the node can tell whether it gets an image from a registry.
+                if not (missing := {image for image in local - sent if _is_about(error, image)}):
+                    raise
+                sent |= missing
 
 
 def _announce(inputs: Inputs) -> None:
     """A project of others must not take the user's files and variables unnoticed."""
-    sources = inputs.sources
-    tops = (path for path in sources.needed if path.parent not in sources.needed)
-    taken = [str(path) for path in tops if not path.is_relative_to(sources.folder)]
-    taken += [f"${name}" for name, value in inputs.recipe.variables.items() if os.environ.get(name) == value]
-    if taken:
-        logging.getLogger("forkypig").warning("the snapshot gets from this computer: %s", ", ".join(sorted(taken)))
+    variables = [f"${name}" for name, value in inputs.recipe.variables.items() if os.environ.get(name) == value]
+    if taken := [*inputs.outside, *variables]:
+        _log.warning("the snapshot gets from this computer: %s", ", ".join(sorted(taken)))
 
 
 def _is_about(error: BuildError, image: LocalImage) -> bool:
@@ -203,14 +230,19 @@ def _is_about(error: BuildError, image: LocalImage) -> bool:
 
 
 async def _attempt(
-    api: Api, create: template_pb2.CreateBuildRequest, start: template_pb2.StartBuildRequest, sources: Sources,
+    api: Api, create: template_pb2.CreateBuildRequest, start: template_pb2.StartBuildRequest, archive: Path,
     images: set[LocalImage], progress: Progress | None,
 ) -> str:
     created = await call(api.templates.CreateBuild, create)
     try:
-        await _upload(api, created.id, start.project.archive, sources.pack)
+        if first := await _missing(api, created.id, start.project.archive):
+            with archive.open("rb") as files:
+                await call(partial(_send, api, files), first)
         for image in images:
-            await _upload(api, created.id, image.id, image.save)
+            if first := await _missing(api, created.id, image.id):
+                with tempfile.TemporaryFile() as file:
+                    await asyncio.to_thread(image.save, file)
+                    await call(partial(_send, api, file), first)
             start.project.images[image.name] = image.id
 
         start.build = created.id
@@ -223,13 +255,10 @@ async def _attempt(
         raise
 
 
-async def _upload(api: Api, build_id: str, name: str, write: Callable[[IO[bytes]], None]) -> None:
+async def _missing(api: Api, build_id: str, name: str) -> template_pb2.UploadArchiveRequest | None:
+    """Returns the first message of an upload, unless the node has that archive."""
     first = template_pb2.UploadArchiveRequest(build=build_id, archive=name)
-    if (await call(api.templates.UploadArchive, [first])).present:
-        return
-    with tempfile.TemporaryFile() as file:
-        await asyncio.to_thread(write, file)
-        await call(partial(_send, api, file), first)
+    return None if (await call(api.templates.UploadArchive, [first])).present else first
 
 
 async def _send(api: Api, file: IO[bytes], first: template_pb2.UploadArchiveRequest) -> None:

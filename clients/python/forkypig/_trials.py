@@ -17,10 +17,10 @@ from typing import TypeVar
 from . import _digests, _egress, _projects, _sandbox, aio
 from ._api import call
 from ._egress import Egress
+from ._files import read_text
 from ._projects import Compose, Inputs, Logins, Project
 from ._results import BuildError, Error, fork_error, fork_warnings
 from ._sandbox import Sandbox, cluster_faults
-from ._sources import read_text
 from .v1 import lease_pb2, snapshot_pb2, vm_pb2
 
 T = TypeVar("T")

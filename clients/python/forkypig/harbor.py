@@ -23,13 +23,11 @@ from harbor.environments.docker.compose_env import ComposeInfraEnvVars, legacy_l
 from harbor.environments.tar_transfer import extract_dir
 from harbor.models.task.config import NetworkMode, NetworkPolicy
 
-from ._compose.document import is_true
 from ._egress import Egress
-from ._files import replacing
-from ._projects import Compose, Dockerfile, Project, read
+from ._files import read_text, replacing
+from ._projects import Compose, Dockerfile, Project, is_true, read
 from ._results import BuildError
 from ._sandbox import NO_STEP, SERVICES, Sandbox
-from ._sources import read_text
 from ._trials import Trial
 
 _IDLE_COMMAND = ["sh", "-c", "sleep infinity"]
@@ -249,7 +247,7 @@ def _from_root(path: str) -> str:
 
 def _has_own_network(service: dict[str, Any]) -> bool:
     """With Docker, a task's rules do not apply to such a service, so it may rely on a download at its start."""
-    is_internal = all(is_true(network.get("internal")) for network in service["networks"].values())
+    is_internal = all(is_true((network or {}).get("internal")) for network in service["networks"].values())
     return not is_internal or service.get("network_mode") in ("bridge", "host")
 
 

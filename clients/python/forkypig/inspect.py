@@ -22,13 +22,11 @@ from inspect_ai.util._sandbox.docker.mounts import validate_generated_host_paths
 from inspect_ai.util._sandbox.docker.service import service_healthcheck_time
 from inspect_ai.util._sandbox.paths import resolve_config_paths
 
-from ._compose.document import is_true, section
 from ._egress import Egress
-from ._files import REPLACE_FILE
-from ._projects import Compose, Dockerfile, Inputs, Project, read
+from ._files import REPLACE_FILE, read_text
+from ._projects import Compose, Dockerfile, Inputs, Project, is_true, read
 from ._results import BuildError, Result
 from ._sandbox import NO_STEP, Sandbox, SandboxEnded
-from ._sources import read_text
 from ._trials import Trial
 
 _COMPOSE_FILES = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"]
@@ -180,7 +178,7 @@ def _has_passed() -> bool:
 def _inputs(config: SandboxEnvironmentConfigType | None, metadata: dict[str, str]) -> Inputs:
     inputs = read(_project(config, metadata))
     # As with Docker, long health checks extend the time for the start.
-    checks = [_check_seconds(section(service, "healthcheck")) for service in inputs.services.values()]
+    checks = [_check_seconds(service.get("healthcheck")) for service in inputs.services.values()]
     seconds = float(os.environ.get("FORKYPIG_READY_SECONDS") or Compose.ready_timeout + max(checks, default=0))
     return replace(inputs, project=replace(inputs.project, ready_timeout=seconds))
 

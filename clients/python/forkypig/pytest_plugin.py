@@ -1,13 +1,15 @@
 """The fixture `stack`: a fork of the project's running stack for each test. forkypig.toml describes the stack."""
 
 import json
-import os
 import subprocess
 from collections.abc import Generator
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
+
+from . import _program
+from ._results import Error
 
 _SNAPSHOTS = pytest.StashKey[dict[Path, str]]()
 """Each directory's tests keep the files with which the first of them ran."""
@@ -34,11 +36,7 @@ class Stack:
 
     def run(self, *command: str) -> str:
         """Runs a program in the machine, and returns its output. Raises CalledProcessError if it fails."""
-        return subprocess.check_output([_fpagent(), *self._exec, *command], text=True)
-
-
-def _fpagent() -> str:
-    return os.environ.get("FPAGENT") or "fpagent"
+        return subprocess.check_output([_program.find(), *self._exec, *command], text=True)
 
 
 @pytest.fixture
@@ -46,11 +44,11 @@ def stack(request: pytest.FixtureRequest) -> Stack:
     """A fork of the running stack, with the worktree's files. That of a failed test is kept for an hour."""
     directory = request.path.parent
     snapshots = request.config.stash.setdefault(_SNAPSHOTS, {})
-    words = [_fpagent(), "dev", "--stack", *filter(None, [snapshots.get(directory)])]
     try:
+        words = [_program.find(), "dev", "--stack", *filter(None, [snapshots.get(directory)])]
         process = subprocess.Popen(words, cwd=directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-    except FileNotFoundError:
-        pytest.exit("the fixture `stack` needs the program fpagent: put it on the PATH, or set FPAGENT", 1)
+    except (Error, OSError) as error:
+        pytest.exit(f"the fixture `stack` cannot start fpagent: {error}", 1)
 
     # The machine ends with the program's input. It outlives this fixture, because a teardown can still fail.
     request.node.stash[_PROCESS] = process

@@ -9,6 +9,7 @@ import type { Api, CallOptions } from "./api.js";
 import { ConflictError, ForkyPigError } from "./errors.js";
 import { type ApplyResponse, ApplyResponseSchema, HistoryService, OnConflict } from "./gen/forkypig/v1/history_pb.js";
 import { choice, idOf, type Named } from "./messages.js";
+import { findProgram } from "./program.js";
 
 /** The options of `fpagent apply`. */
 export interface ApplyOptions extends CallOptions {
@@ -77,7 +78,8 @@ export async function apply(
 
 /** The names and contents are hostile input, so there is one implementation that writes them. */
 async function withProgram(api: Api, words: string[], signal?: AbortSignal): Promise<ApplyResponse> {
-  const program = spawn(process.env.FPAGENT || "fpagent", ["apply", "-o", "json", `--gateway=${api.url}`, ...words], {
+  const fpagent = findProgram();
+  const program = spawn(fpagent, ["apply", "-o", "json", `--gateway=${api.url}`, ...words], {
     env: {
       ...process.env,
       FORKYPIG_CA: process.env.FORKYPIG_CA || process.env.NODE_EXTRA_CA_CERTS,
@@ -90,8 +92,7 @@ async function withProgram(api: Api, words: string[], signal?: AbortSignal): Pro
   const ended = Promise.all([text(program.stdout), text(program.stderr), once(program, "close")]);
   const [output, errors] = await ended.catch((cause) => {
     signal?.throwIfAborted();
-    const problem = "an apply to this computer needs the program fpagent: put it on the PATH, or set FPAGENT";
-    throw new ForkyPigError(problem, "WORK_FAILED", { cause });
+    throw new ForkyPigError(`cannot run ${fpagent}`, "WORK_FAILED", { cause });
   });
 
   if (!output) throw new ForkyPigError(errors.trim().replace(/^fpagent: /, "") || "fpagent was ended");

@@ -5,6 +5,7 @@ import { once } from "node:events";
 import { createInterface } from "node:readline";
 import { promisify } from "node:util";
 import { ForkyPigError } from "./errors.js";
+import { findProgram } from "./program.js";
 
 /** A fork of the project's running stack, with the worktree's files. forkypig.toml describes it. */
 export interface Stack {
@@ -27,13 +28,12 @@ const snapshots = new Map<string, string>();
 
 /** Runs `test` with a new stack. If it returns false, keeps the machine for an hour, and says how to open it. */
 export async function withStack(cwd: string, test: (stack: Stack) => Promise<boolean>): Promise<void> {
-  const fpagent = process.env.FPAGENT || "fpagent";
+  const fpagent = findProgram();
   const snapshot = snapshots.get(cwd);
   const words = ["dev", "--stack", ...(snapshot ? [snapshot] : [])];
   const program = spawn(fpagent, words, { cwd, stdio: ["pipe", "pipe", "inherit"] });
   await once(program, "spawn").catch((cause) => {
-    const problem = "the fixture `stack` needs the program fpagent: put it on the PATH, or set FPAGENT";
-    throw new ForkyPigError(problem, "WORK_FAILED", { cause });
+    throw new ForkyPigError(`cannot run ${fpagent}`, "WORK_FAILED", { cause });
   });
   const closed = once(program, "close");
   // After Ctrl-C, the program has ended by itself.

@@ -10,7 +10,7 @@ import time
 import pytest
 from conftest import IMAGES, OPTIONS, Worktree
 
-from support import REPOSITORY, data, until
+from support import CLIENT, REPOSITORY, URL, data, until
 
 FAILING = """
 def test_fails(stack):
@@ -66,6 +66,30 @@ def notes(tmp_path):
     return tree
 
 
+@pytest.fixture(scope="module")
+def packages(tmp_path_factory):
+    """The packages as a release has them."""
+    folder = tmp_path_factory.mktemp("packages")
+    program = folder / "fpagent-client-x86_64-linux"
+    subprocess.run(["strip", "-o", program, CLIENT], check=True)
+    subprocess.run([REPOSITORY / "deploy/build-packages.sh", folder, program], check=True)
+    return folder
+
+
+@pytest.fixture
+def laptop(tmp_path):
+    """Runs a program without a login, and without any fpagent."""
+    path = f"{os.path.dirname(shutil.which('node') or '/bin/')}:/usr/bin:/bin"
+    variables = {"HOME": str(tmp_path / "home"), "PATH": path, "FPAGENT_GUEST": os.environ["FPAGENT_GUEST"]}
+
+    def run(tree, *words, input="", code=0):
+        done = subprocess.run(words, cwd=tree.path, env=variables, input=input, capture_output=True, text=True)
+        assert done.returncode == code, done
+        return done.stdout + done.stderr
+
+    return run
+
+
 def run(tree, *words):
     done = subprocess.run(words, cwd=tree.path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     print(done.stdout)
@@ -96,6 +120,36 @@ def test_pytest_keeps_only_the_machine_of_a_failed_test(notes):
     while len(machines()) > 2:
         assert time.monotonic() < deadline
         time.sleep(0.1)
+
+
+def test_the_wheel_alone_leads_to_a_login_a_fork_and_a_stack(notes, packages, laptop, tmp_path):
+    [wheel] = packages.glob("*manylinux*.whl")
+    scripts = tmp_path / "venv/bin"
+    subprocess.run([sys.executable, "-m", "venv", scripts.parent], check=True)
+    subprocess.run([scripts / "pip", "install", "--quiet", wheel, "pytest"], check=True)
+
+    laptop(notes, scripts / "fpagent", "login", URL, input=os.environ["FORKYPIG_KEY"])
+    assert "2 passed" in laptop(notes, scripts / "pytest")
+    laptop(notes, scripts / "fpagent", "dev", "--", "sh", "-c", ": >/mark")
+    laptop(notes, scripts / "fpagent", "fork", ".", "--name", "copy")
+    laptop(notes, scripts / "fpagent", "exec", "copy", "--", "sh", "-c", "test -e /mark")
+
+    [plain] = packages.glob("*-any.whl")
+    subprocess.run([scripts / "pip", "install", "--quiet", "--force-reinstall", "--no-deps", plain], check=True)
+    assert "put fpagent on the PATH" in laptop(notes, scripts / "pytest", code=1)
+
+
+def test_the_npm_package_brings_its_program_or_finds_another(notes, packages, laptop):
+    if "FP_TEST_WITHOUT_NODE" in os.environ:
+        pytest.skip("Node.js is missing")
+    (notes / "package.json").write_text('{"private": true}')
+    notes.sh(f"npm install --silent --prefer-offline {packages}/*.tgz")
+    assert "fpagent 0." in laptop(notes, "npx", "fpagent", "--version")
+
+    shutil.rmtree(notes / "node_modules/forkypig/programs")
+    assert "put it on the PATH" in laptop(notes, "npx", "fpagent", "--version", code=1)
+    on_path = f"PATH=$PATH:{os.path.dirname(os.environ['FPAGENT'])} npx fpagent --version"
+    assert "fpagent 0." in laptop(notes, "sh", "-c", on_path)
 
 
 def test_a_stack_shortens_no_lifetime_and_survives_the_end_of_its_snapshot(tree):

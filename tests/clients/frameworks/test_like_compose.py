@@ -112,21 +112,20 @@ def command_line(scenario: Scenario, folder: Path, archive: Path) -> Sent:
 def package(scenario: Scenario, folder: Path, archive: Path) -> Sent:
     environment = None if scenario.cwd == "." else os.environ
     project = forkypig.Compose(folder, files=scenario.files, profiles=scenario.profiles, environment=environment)
-    return upload(_projects.read(project), archive)
+    return upload(project, archive)
 
 
 def adapter(scenario: Scenario, folder: Path, archive: Path) -> Sent:
     """Inspect names one file. Harbor names several, and also sends only what they need."""
     if len(scenario.files) == 1 and not scenario.profiles:
-        return upload(inspect._inputs(str(folder / scenario.files[0]), {}), archive)
+        return upload(inspect._inputs(str(folder / scenario.files[0]), {}).project, archive)
     project = forkypig.Compose(folder, files=scenario.files, profiles=scenario.profiles, whole_folder=False)
-    return upload(_projects.read(project), archive)
+    return upload(project, archive)
 
 
-def upload(inputs: _projects.Inputs, archive: Path) -> Sent:
+def upload(project: _projects.Project, archive: Path) -> Sent:
     """Places the project as a node does. test_compose.py covers that step with a node and a guest."""
-    with archive.open("wb") as file:
-        inputs.sources.pack(file)
+    inputs = _projects.read(project, archive)
     kind = inputs.recipe.compose
     folder = kind.sources.folder or f"/project/{kind.folder_name}"
 
@@ -210,7 +209,7 @@ def test_harbor(system: Path, archive: Path, tmp_path: Path, monkeypatch: Monkey
     options = ["--project-directory", folder, *(f"--file={file}" for file in docker._docker_compose_paths)]
     original = in_place(system, options, folder, docker._compose_env_vars())
 
-    sent = upload(_projects.read(harbor.Environment(**arguments)._project(False)), archive)
+    sent = upload(harbor.Environment(**arguments)._project(False), archive)
     # The VM has that many processors.
     assert original ^ in_guest(system, sent, folder) == {".services.main.cpus 1"}
     assert "SECRET" not in sent.variables
@@ -222,7 +221,7 @@ def test_a_compose_config_of_inspect(system: Path, archive: Path, tmp_path: Path
     others = {"near/Dockerfile": COPY_ALL, ".env": "KEY=private"}
     folder = create(Scenario(json.dumps(model), others), tmp_path, monkeypatch)
 
-    sent = upload(inspect._inputs(ComposeConfig.model_validate(model), {}), archive)
+    sent = upload(inspect._project(ComposeConfig.model_validate(model), {}), archive)
     assert in_guest(system, sent, folder) == in_place(system, ["--project-name=default"], folder, os.environ)
     assert b"private" not in archive.read_bytes()
 

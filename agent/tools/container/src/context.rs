@@ -133,6 +133,15 @@ impl Context {
 
     /// Lists all that is below `path`, sorted. Follows no links.
     pub fn below(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
+        self.below_except(path, &|_| false)
+    }
+
+    /// Like [`Self::below`], without the excluded paths and all below them.
+    pub fn below_except(
+        &self,
+        path: &Path,
+        is_excluded: &dyn Fn(&Path) -> bool,
+    ) -> io::Result<Vec<PathBuf>> {
         let mut all = Vec::new();
         let is_wanted = !self.ignore.ignores(path) || self.ignore.may_keep_below(path);
         if !is_wanted || !self.absolute(path).symlink_metadata()?.is_dir() {
@@ -141,10 +150,10 @@ impl Context {
         let entries = fs::read_dir(self.absolute(path)).map_err(|error| about(path, &error))?;
         let children = entries.map(|entry| Ok(path.join(entry?.file_name())));
         let mut children = children.collect::<io::Result<Vec<_>>>()?;
-        children.retain(|child| self.is_listed(child));
+        children.retain(|child| self.is_listed(child) && !is_excluded(child));
         children.sort();
         for child in children {
-            let below = self.below(&child)?;
+            let below = self.below_except(&child, is_excluded)?;
             if !below.is_empty() || !self.ignore.ignores(&child) {
                 all.push(child);
                 all.extend(below);

@@ -411,6 +411,12 @@ Examples:
   ssh -o 'ProxyCommand=fpagent ssh-server demo' root@demo"
     )]
     SshServer(ssh::ServerArgs),
+    /// Read a Dockerfile or a Compose project. The Python package starts this command.
+    #[command(
+        hide = true,
+        after_help = "Examples:\n  fpagent read-project <request.json"
+    )]
+    ReadProject,
     /// Save the picture of a VM's screen, at once or when it has changed or is still.
     #[command(after_help = screen::SCREENSHOT_EXAMPLES)]
     Screenshot(screen::ScreenshotArgs),

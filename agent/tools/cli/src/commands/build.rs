@@ -1,6 +1,8 @@
 //! `fpagent image build`: reads a Dockerfile or a Compose project and its options, and runs the build engine.
 
 mod compose;
+mod for_packages;
+mod sources;
 
 use std::{env, fs, io, path::Path, time::Duration};
 
@@ -17,6 +19,7 @@ use container::dockerfile::{Dockerfile, Scope, Variables};
 use proto::v1::{Image, Snapshot};
 use serde_json::json;
 
+pub(super) use self::for_packages::read_project;
 use crate::{
     args::{build::BuildArgs, choices::accelerator},
     context::Context,
@@ -64,11 +67,9 @@ async fn save_project(context: &Context, args: &BuildArgs, path: &Path) -> Resul
 }
 
 async fn pack_project(args: &BuildArgs) -> Result<(Project, ProjectFiles), Failure> {
-    let (project, bundle) = compose::read_project(args, arguments(&args.arguments))?;
-    Ok((
-        project,
-        interruptible(ProjectFiles::pack(|_| Ok(bundle))).await?,
-    ))
+    let (project, sources) = compose::read_project(args, arguments(&args.arguments))?;
+    let files = ProjectFiles::pack(move |scratch| sources.bundle(scratch));
+    Ok((project, interruptible(files).await?))
 }
 
 /// Runs `work` under a lease, which deletes its VMs at the end, also after an interruption.
@@ -227,15 +228,19 @@ fn read(path: &Path) -> Result<Option<String>, Failure> {
         .map_err(|error| about(path.display(), &refused(error)))
 }
 
+/// Returns the text of the `.dockerignore` that applies to a Dockerfile.
+fn read_ignore(folder: &Path, dockerfile: &Path) -> Result<String, Failure> {
+    match read(&dockerfile.with_added_extension("dockerignore"))? {
+        Some(own) => Ok(own),
+        None => Ok(read(&folder.join(".dockerignore"))?.unwrap_or_default()),
+    }
+}
+
 pub(super) fn files(
     folder: &Path,
     dockerfile: &Path,
 ) -> Result<container::context::Context, Failure> {
-    let ignore = match read(&dockerfile.with_added_extension("dockerignore"))? {
-        Some(own) => own,
-        None => read(&folder.join(".dockerignore"))?.unwrap_or_default(),
-    };
-    container::context::Context::new(folder, &ignore)
+    container::context::Context::new(folder, &read_ignore(folder, dockerfile)?)
         .map_err(|error| about(folder.display(), &refused(error)))
 }
 

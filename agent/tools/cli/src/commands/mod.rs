@@ -130,6 +130,7 @@ pub async fn execute(
         CliCommand::Ssh(args) => ssh::connect(&context, args),
         CliCommand::SshConfig(args) => ssh::config(&context, &args),
         CliCommand::SshServer(args) => ssh::serve(&context, args).await,
+        CliCommand::ReadProject => build::read_project(),
         CliCommand::Screenshot(args) => screenshot::run(&context, args).await,
         CliCommand::Input(args) => input::run(&context, args).await,
         CliCommand::Vnc(args) => vnc::run(&context, args).await,

@@ -120,19 +120,6 @@ pub enum TransferSource {
     },
 }
 
-impl TransferSource {
-    fn may_match(&self, name: &str) -> bool {
-        let Self::Path(path) = self else {
-            return false;
-        };
-        let path = absolute("/", path);
-        let literal_start = path[1..]
-            .split(|letter| r#"/*?[$"'\"#.contains(letter))
-            .next();
-        name.starts_with(literal_start.unwrap_or_default())
-    }
-}
-
 /// Why a Dockerfile cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum SyntaxError {
@@ -167,17 +154,44 @@ pub enum Problem {
 }
 
 impl Dockerfile {
-    /// False if no instruction can read the entry `name` of the build's folder.
-    pub fn may_read(&self, name: &str) -> bool {
-        let mut instructions = self.stages.iter().flat_map(|stage| &stage.instructions);
-        instructions.any(|instruction| match &instruction.kind {
-            InstructionKind::Run { mounts, .. } => !mounts.is_empty(),
-            InstructionKind::OnBuild(_) => true,
-            InstructionKind::Copy(copy) if copy.from.is_none() => {
-                copy.sources.iter().any(|source| source.may_match(name))
+    /// Returns patterns for all that the instructions may read of the build's folder. In case of doubt, one of them is empty,
+    /// which means the whole folder.
+    pub fn context_patterns(&self) -> Vec<String> {
+        const NOT_OF_FOLDER: [&str; 5] = [
+            "from=",
+            "type=cache",
+            "type=secret",
+            "type=ssh",
+            "type=tmpfs",
+        ];
+        let is_of_folder = |mount: &String| !NOT_OF_FOLDER.iter().any(|word| mount.contains(word));
+        let pattern = |source: &TransferSource| match source {
+            TransferSource::Path(path) if !path.contains("://") => {
+                let is_plain =
+                    !path.contains(['$', '"', '\'', '\\', self.escape]) && !path.contains("**");
+                Some(if is_plain {
+                    absolute("/", path)[1..].to_owned()
+                } else {
+                    String::new()
+                })
             }
-            _ => false,
-        })
+            _ => None,
+        };
+
+        let mut patterns = Vec::new();
+        for instruction in self.stages.iter().flat_map(|stage| &stage.instructions) {
+            match &instruction.kind {
+                InstructionKind::Run { mounts, .. } if mounts.iter().any(is_of_folder) => {
+                    patterns.push(String::new())
+                }
+                InstructionKind::OnBuild(_) => patterns.push(String::new()),
+                InstructionKind::Copy(copy) if copy.from.is_none() => {
+                    patterns.extend(copy.sources.iter().filter_map(pattern))
+                }
+                _ => {}
+            }
+        }
+        patterns
     }
 
     /// Finds a stage by name, among the first `before`.

@@ -235,3 +235,24 @@ proptest! {
         prop_assert_eq!(Words::new(&escaped, &Variables::new(), '\\').split(), Ok(vec![word]));
     }
 }
+
+#[test]
+fn the_patterns_of_the_context_cover_all_that_may_be_read() {
+    for (instructions, patterns) in [
+        (
+            "COPY ./a/ b*.txt /x/\nADD https://example.net/c /",
+            &["a", "b*.txt"][..],
+        ),
+        (
+            "COPY --from=other a /\nRUN --mount=type=cache,target=/c true",
+            &[],
+        ),
+        ("COPY . /", &[""]),
+        ("COPY $FILE /", &[""]),
+        ("RUN --mount=target=/src true", &[""]),
+        ("ONBUILD COPY a /", &[""]),
+    ] {
+        let file = Dockerfile::parse(&format!("FROM base\n{instructions}")).unwrap();
+        assert_eq!(file.context_patterns(), patterns, "{instructions}");
+    }
+}

@@ -1,14 +1,14 @@
-//! Finds the files and the variables that Compose would take from this computer, for `image build --compose`.
+//! Finds the files and the variables that Compose would take from this computer.
 //!
-//! The guest's Compose then reads the unchanged files. `clients/python/forkypig/_compose` has the same rules, and
-//! `tests/clients/frameworks/test_like_compose.py` compares both with Compose.
+//! The guest's Compose then reads the unchanged files. `tests/clients/frameworks/test_like_compose.py` compares the result
+//! with what Compose reads in place.
 
 mod document;
 mod loader;
-mod sources;
 mod variables;
 
 use std::{
+    collections::BTreeMap,
     env,
     path::{self, Path, PathBuf},
 };
@@ -18,25 +18,42 @@ use builder::{
     work::{about, refused},
 };
 use client::failure::Failure;
-use container::{
-    bundle::Bundle,
-    dockerfile::{Dockerfile, Variables},
-};
+use container::dockerfile::Variables;
+use proto::v1::ComposeSources;
 use serde_json::Value;
 
 use self::{
-    document::{entries, field, items, texts},
+    document::{entries, field, is_true, items, texts, without_marks},
     loader::Loader,
-    sources::{Sources, clean, relative},
     variables::Shell,
 };
+use super::sources::{Exclusions, Sources, clean, relative};
 use crate::args::build::BuildArgs;
+
+/// The pull policies with which an image comes from the user's Docker, if that has it.
+const LOCAL_FIRST: [&str; 4] = ["missing", "if_not_present", "never", "build"];
+
+/// The options that Compose gets. Paths are relative to the project's folder.
+pub(super) struct Selection<'a> {
+    pub working_folder: &'a str,
+    /// Without any, Compose finds its files.
+    pub files: &'a [String],
+    pub profiles: &'a [String],
+}
+
+/// What a project has besides its files.
+pub(super) struct Found {
+    /// The variables of the environment that Compose reads.
+    pub variables: Variables,
+    /// The enabled services. Their `networks` map names to definitions.
+    pub services: BTreeMap<String, Value>,
+}
 
 /// Returns the project, and the files that the guest gets. `arguments` replace variables of the shell.
 pub(super) fn read_project(
     args: &BuildArgs,
     arguments: Variables,
-) -> Result<(Project, Bundle), Failure> {
+) -> Result<(Project, Sources), Failure> {
     let paths = args.compose.iter().map(|path| existing(path));
     let paths: Vec<_> = paths.collect::<Result<_, _>>()?;
     let mut all: Variables = env::vars_os()
@@ -65,23 +82,32 @@ pub(super) fn read_project(
         sources: None,
     };
 
-    let mut loader = Loader {
-        shell: Shell {
-            all,
-            used: Variables::new(),
-        },
-        sources: Sources::new(folder, args.only.clone()),
+    let exclusions = args.only.clone().map_or_default(Exclusions::AllBut);
+    let mut sources = Sources::new(folder, exclusions);
+    let selection = Selection {
+        working_folder: &project.working_folder,
+        files: &project.files,
+        profiles: &project.profiles,
     };
-    add_project(&mut loader, &project)?;
-    if !loader.shell.used.is_empty() {
-        let names = Vec::from_iter(loader.shell.used.keys().map(String::as_str));
+    let Found { variables, .. } = add_project(&mut sources, all, &selection)?;
+    sources.add_rest("".as_ref(), "")?;
+    // A repository is large, changes often, and may have credentials.
+    sources.complete("**/.git")?;
+
+    for path in &sources.outside {
+        eprintln!("from outside the project's directory: {path:?}");
+    }
+    if !variables.is_empty() {
+        let names = Vec::from_iter(variables.keys().map(String::as_str));
         eprintln!("from the environment: {}", names.join(", "));
     }
 
-    let (bundle, sources) = loader.sources.finish()?;
-    project.variables.extend(loader.shell.used);
-    project.sources = Some(sources);
-    Ok((project, bundle))
+    project.variables.extend(variables);
+    project.sources = Some(ComposeSources {
+        folder: sources.folder_in_place(),
+        absent: sources.absent.clone(),
+    });
+    Ok((project, sources))
 }
 
 fn existing(path: &Path) -> Result<PathBuf, Failure> {
@@ -94,7 +120,17 @@ fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-fn add_project(loader: &mut Loader, project: &Project) -> Result<(), Failure> {
+/// Adds the files and images that the enabled services name.
+pub(super) fn add_project(
+    sources: &mut Sources,
+    environment: Variables,
+    project: &Selection<'_>,
+) -> Result<Found, Failure> {
+    let shell = Shell {
+        all: environment,
+        used: Variables::new(),
+    };
+    let mut loader = Loader { shell, sources };
     let mut scope = Variables::new();
     let mut files = Vec::from_iter(project.files.iter().map(PathBuf::from));
     if files.is_empty() {
@@ -106,29 +142,41 @@ fn add_project(loader: &mut Loader, project: &Project) -> Result<(), Failure> {
 
     scope = loader.main_scope(base, &scope)?;
     loader.name_project(&files, base, &mut scope)?;
-    let model = loader.load(&files, base, &scope, 0)?;
+    let model = without_marks(loader.load(&files, base, &scope, 0)?);
 
-    let mut profiles = project.profiles.clone();
+    let mut profiles = project.profiles.to_vec();
     if profiles.is_empty()
         && let Some(list) = loader.shell.get("COMPOSE_PROFILES", &scope)
     {
         profiles.extend(list.split(',').map(|name| name.trim().to_owned()));
     }
     let is_enabled = |name: &&str| profiles.iter().any(|one| one == name || one == "*");
+
+    let mut services = BTreeMap::new();
     for (name, service) in entries(&model["services"]) {
         let own = Vec::from_iter(texts(&service["profiles"]));
-        if own.is_empty() || own.iter().any(is_enabled) {
-            add_variables(loader, &model, service, &scope)
-                .and_then(|()| add_files(&mut loader.sources, &model, service, base))
+        if service.is_object() && (own.is_empty() || own.iter().any(is_enabled)) {
+            add_variables(&mut loader, &model, service, &scope)
+                .and_then(|()| add_files(loader.sources, &model, service, base))
+                .and_then(|()| add_image(&mut loader, service, &scope))
                 .map_err(|failure| about(format_args!("the service {name}"), &failure))?;
+
+            let networks = entries(&service["networks"])
+                .map(|(name, _)| (name, model["networks"][name].clone()));
+            let mut service = service.clone();
+            service["networks"] = networks.collect();
+            services.insert(name.clone(), service);
         }
     }
-    loader.sources.add("".as_ref(), "**/.git")
+    Ok(Found {
+        variables: loader.shell.used,
+        services,
+    })
 }
 
 /// Adds the variables that a service reads other than by `$NAME` in its Compose files.
 fn add_variables(
-    loader: &mut Loader,
+    loader: &mut Loader<'_>,
     model: &Value,
     service: &Value,
     scope: &Variables,
@@ -186,10 +234,22 @@ fn add_files(
             sources.read_optional(&base.join(file))?;
         }
     }
-    add_contexts(sources, &service["build"])
+    Ok(())
 }
 
-fn add_contexts(sources: &mut Sources, build: &Value) -> Result<(), Failure> {
+/// Adds a service's image, or what its build needs.
+fn add_image(loader: &mut Loader<'_>, service: &Value, scope: &Variables) -> Result<(), Failure> {
+    let Loader { shell, sources } = loader;
+    let Some(build) = service.get("build").filter(|build| build.is_object()) else {
+        let image = texts(&service["image"]).map(str::to_owned);
+        if LOCAL_FIRST.contains(&service["pull_policy"].as_str().unwrap_or("missing")) {
+            sources.images.extend(image);
+        } else {
+            sources.pulled_images.extend(image);
+        }
+        return Ok(());
+    };
+
     for context in entries(&build["additional_contexts"]).flat_map(|(_, path)| texts(path)) {
         let ignore = sources.read_optional(&Path::new(context).join(".dockerignore"))?;
         sources.add(context.as_ref(), &ignore.unwrap_or_default())?;
@@ -203,13 +263,17 @@ fn add_contexts(sources: &mut Sources, build: &Value) -> Result<(), Failure> {
         Some(text) => text.to_owned(),
         None => sources.read(&file)?,
     };
+    let arguments = entries(&build["args"]).filter_map(|(name, value)| {
+        let value = match value {
+            Value::Null => shell.get(name, scope)?,
+            Value::String(text) => text.clone(),
+            other => other.to_string(),
+        };
+        Some((name.clone(), value))
+    });
+    sources.add_images(&text, arguments.collect(), is_true(&build["pull"]));
+
     let common = sources.read_optional(&context.join(".dockerignore"))?;
     let own = sources.read_optional(&file.with_added_extension("dockerignore"))?;
-    let mut ignore = own.or(common).unwrap_or_default();
-
-    // A repository is large, changes often, and may have credentials.
-    if Dockerfile::parse(&text).is_ok_and(|file| !file.may_read(".git")) {
-        ignore += "\n.git";
-    }
-    sources.add(context, &ignore)
+    sources.add_context(context, &own.or(common).unwrap_or_default(), &text)
 }

@@ -33,14 +33,17 @@ fn convert(yaml: &Yaml, shell: &mut Shell, scope: &Variables) -> Result<Value, F
 
     let mut result = Map::new();
     for (key, value) in mapping {
-        let key = key.as_str().unwrap_or_default();
+        let key = match key {
+            Yaml::Number(number) => number.to_string(),
+            other => other.as_str().unwrap_or_default().to_owned(),
+        };
         if let Yaml::Tagged(tagged) = value {
             result.insert(format!("!{key}"), true.into());
             if tagged.tag == "reset" {
                 continue;
             }
         }
-        result.insert(key.to_owned(), convert(value, shell, scope)?);
+        result.insert(key, convert(value, shell, scope)?);
     }
 
     let inherited = result.remove("<<").unwrap_or_default();
@@ -62,6 +65,21 @@ pub fn merge(base: &mut Value, later: Value) {
         (Value::Object(_) | Value::Array(_), Value::Null) => {}
         (base, later) => *base = later,
     }
+}
+
+/// Drops the `!KEY` entries from a value that will not be merged again.
+pub fn without_marks(value: Value) -> Value {
+    let Value::Object(entries) = value else {
+        return value;
+    };
+    let kept = entries.into_iter().filter(|(key, _)| !key.starts_with('!'));
+    kept.map(|(key, one)| (key, without_marks(one))).collect()
+}
+
+/// Compose also takes the words of YAML 1.1.
+pub fn is_true(value: &Value) -> bool {
+    let word = value.as_str().unwrap_or_default().to_lowercase();
+    *value == true || ["true", "y", "yes", "on"].contains(&word.as_str())
 }
 
 pub fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {

@@ -11,19 +11,19 @@ use serde_json::{Value, json};
 
 use super::{
     document::{self, field, items, merge, texts, to_mapping},
-    sources::Sources,
     variables::{MAX_DEPTH, Shell},
 };
+use crate::commands::build::sources::Sources;
 
 const MAIN_FILES: &str = "compose.yaml compose.yml docker-compose.yml docker-compose.yaml";
 const OVERRIDES: &str = "compose.override.yml compose.override.yaml docker-compose.override.yml docker-compose.override.yaml";
 
-pub struct Loader {
+pub struct Loader<'a> {
     pub shell: Shell,
-    pub sources: Sources,
+    pub sources: &'a mut Sources,
 }
 
-impl Loader {
+impl Loader<'_> {
     /// Returns the files that Compose takes in `base` without `-f`.
     pub fn find_files(
         &mut self,
@@ -41,7 +41,7 @@ impl Loader {
 
         let found = [MAIN_FILES, OVERRIDES].into_iter().map_while(|names| {
             let mut files = names.split(' ').map(|name| base.join(name));
-            files.find(|file| self.sources.absolute(file).exists())
+            files.find(|file| self.sources.is_file(file))
         });
         Ok(found.collect())
     }
@@ -59,7 +59,7 @@ impl Loader {
         base: &Path,
         outer: &Variables,
     ) -> Result<Variables, Failure> {
-        if files.is_empty() && self.sources.absolute(base).join(".env").is_file() {
+        if files.is_empty() && self.sources.is_file(&base.join(".env")) {
             files.push(base.join(".env"));
         }
 
@@ -151,7 +151,7 @@ impl Loader {
         let own_base = match include["project_directory"].as_str() {
             Some(folder) => {
                 // Compose takes a missing folder for a file.
-                self.sources.add(&base.join(folder), "*")?;
+                self.sources.add_entry(&base.join(folder))?;
                 &base.join(folder)
             }
             None => files.first().and_then(|file| file.parent()).unwrap_or(base),
@@ -198,7 +198,12 @@ impl Loader {
         if let Some(build @ Value::String(_)) = service.get_mut("build") {
             *build = json!({"context": build});
         }
-        for list in ["/environment", "/build/args", "/build/additional_contexts"] {
+        for list in [
+            "/environment",
+            "/networks",
+            "/build/args",
+            "/build/additional_contexts",
+        ] {
             service.pointer_mut(list).into_iter().for_each(to_mapping);
         }
         if let Some(build) = service.get_mut("build") {

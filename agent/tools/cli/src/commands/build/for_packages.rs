@@ -1,0 +1,164 @@
+//! `fpagent read-project`: reads a Dockerfile or a Compose project for the Python package, which has a node build it.
+//!
+//! The request is JSON on standard input, and the answer JSON on standard output. Both change with the package.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use builder::work::{about, refused};
+use client::failure::Failure;
+use container::{dockerfile::Variables, scratch::Scratch};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{
+    compose::{self, Selection},
+    sources::{Exclusions, Sources},
+};
+
+/// Where the guest has a project without a directory.
+const NO_FOLDER: &str = "/project/default";
+/// Directories that the guest gets only if the project names them.
+const CLUTTER: &str = "**/.git\n**/.venv\n**/__pycache__";
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Request {
+    /// An absolute path without links.
+    folder: Option<PathBuf>,
+    exclude: Vec<String>,
+    kind: Kind,
+    /// Where to put the files, as a tar archive. It must be on the file system of `TMPDIR`.
+    archive: Option<PathBuf>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+enum Kind {
+    Dockerfile {
+        /// If empty, `file` has it.
+        text: String,
+        file: PathBuf,
+        arguments: Variables,
+    },
+    Compose {
+        files: Vec<String>,
+        profiles: Vec<String>,
+        environment: Variables,
+        added_files: BTreeMap<PathBuf, String>,
+        guest_paths: Vec<PathBuf>,
+        whole_folder: bool,
+    },
+}
+
+#[derive(Default, Serialize)]
+struct Answer {
+    /// The text of the Dockerfile.
+    text: String,
+    /// The variables of the environment that Compose reads.
+    variables: Variables,
+    /// The enabled services.
+    services: BTreeMap<String, Value>,
+    folder_name: String,
+    /// The folder's path, if the guest must use the same.
+    folder_in_place: String,
+    absent: Vec<String>,
+    outside: BTreeSet<PathBuf>,
+    images: BTreeSet<String>,
+    pulled_images: BTreeSet<String>,
+    /// Covers the archive or, without one, only the files that the project is known to need.
+    digest: String,
+}
+
+pub(in crate::commands) fn read_project() -> Result<(), Failure> {
+    let request: Request = serde_json::from_reader(io::stdin().lock()).map_err(refused)?;
+    let mut answer = Answer::default();
+    let folder = request.folder.clone().unwrap_or(NO_FOLDER.into());
+    answer.folder_name = folder.file_name().unwrap_or_default().display().to_string();
+    let mut sources = Sources::new(folder, Exclusions::patterns(&request.exclude)?);
+
+    match request.kind {
+        Kind::Dockerfile {
+            text,
+            file,
+            arguments,
+        } => {
+            let file = request
+                .folder
+                .as_ref()
+                .map_or(file.clone(), |folder| folder.join(&file));
+            answer.text = if text.is_empty() {
+                read_dockerfile(&file)?
+            } else {
+                text
+            };
+            sources.add_images(&answer.text, arguments, false);
+            if let Some(folder) = &request.folder {
+                let ignore = super::read_ignore(folder, &file)?;
+                sources.add_context("".as_ref(), &ignore, &answer.text)?;
+                // The node knows only this name. An empty file of another name must also replace it.
+                if !ignore.is_empty() || folder.join(".dockerignore").exists() {
+                    sources.add_text(".dockerignore".as_ref(), ignore);
+                }
+            }
+        }
+        Kind::Compose {
+            files,
+            profiles,
+            environment,
+            added_files,
+            guest_paths,
+            whole_folder,
+        } => {
+            sources.guest_paths = guest_paths;
+            for (path, text) in added_files {
+                sources.add_text(&path, text);
+            }
+            let selection = Selection {
+                working_folder: "",
+                files: &files,
+                profiles: &profiles,
+            };
+            let found = compose::add_project(&mut sources, environment, &selection)?;
+            answer.variables = found.variables;
+            answer.services = found.services;
+            if whole_folder && request.folder.is_some() {
+                sources.add_rest("".as_ref(), "")?;
+            }
+        }
+    }
+
+    answer.digest = pack(&mut sources, request.archive.as_deref())?;
+    answer.folder_in_place = sources.folder_in_place();
+    answer.absent = sources.absent;
+    answer.outside = sources.outside;
+    answer.images = sources.images;
+    answer.pulled_images = sources.pulled_images;
+    serde_json::to_writer(io::stdout().lock(), &answer).map_err(refused)
+}
+
+fn read_dockerfile(file: &Path) -> Result<String, Failure> {
+    let missing = || {
+        about(
+            file.display(),
+            &Failure::refused("there is no such file", ""),
+        )
+    };
+    super::read(file)?.ok_or_else(missing)
+}
+
+/// Returns the digest.
+fn pack(sources: &mut Sources, archive: Option<&Path>) -> Result<String, Failure> {
+    if archive.is_some() {
+        sources.complete(CLUTTER)?;
+    }
+    let scratch = Scratch::new()?;
+    let bundle = sources.bundle(&scratch)?;
+    if let Some(archive) = archive {
+        fs::rename(bundle.write(None, None, &scratch)?, archive)?;
+    }
+    Ok(bundle.digest(&scratch)?)
+}
