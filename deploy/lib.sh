@@ -114,7 +114,7 @@ return_build_to_owner() {
     local path
     [ "$EUID" = 0 ] && [ ! -O "$repo" ] || return 0
     [ ! -d "$repo/.local" ] || chown --reference "$repo" "$repo/.local"
-    for path in "$repo"/{target,.local/{busybox,cache,image,python},clients/python/forkypig,clients/typescript}; do
+    for path in "$repo"/{target,.local/{busybox,cache,image,python,results},clients/python/forkypig,clients/typescript}; do
         [ ! -e "$path" ] || chown -R --no-dereference --from root --reference "$repo" "$path"
     done
 }

@@ -5,7 +5,7 @@
 usage() {
     cat <<'USAGE'
 usage: deploy/test-hosts.sh kvm [--quick]
-       deploy/test-hosts.sh default [--resume] [NAME...]
+       deploy/test-hosts.sh default [--again | --status] [NAME...]
        deploy/test-hosts.sh intel
        deploy/test-hosts.sh variants [xfs | btrfs]
        deploy/test-hosts.sh large [NAME...]
@@ -32,8 +32,8 @@ Commands:
            minutes
   default  runs every test of CI's set that starts a guest under KVM, or those with a NAME in their name.
            Without KVM, emulated hosts share the tests, one host for each CPU and 6 GiB. Their clocks count
-           instructions, so that time passes as on real hardware. Keeps the logs in .local/hosts/results.
-           --resume leaves out the tests that have passed, even if the code has changed since. Takes hours
+           instructions, so that time passes as on real hardware. Records its results and logs as deploy/test.sh
+           does, and takes --again, --status, FP_RESULTS and FP_SHARE in the same way. Takes hours
   intel    takes guests through their whole life, and boots several CPU models, in an emulated host with Intel's
            virtualization. Takes about an hour
   variants takes guests through their life in two emulated AMD hosts: `xfs` has its data on XFS and runs
@@ -186,6 +186,7 @@ case $what:$# in
     container:* | sudo:* | image:* | compose:*) usage >&2; exit 2 ;;
 esac
 
+[ "$what" != default ] || begin_results
 find_fpagent
 "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny"
 

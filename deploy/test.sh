@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # Runs the tests, in one of four sizes. Also works on a fresh machine.
 . "$(dirname "$0")/lib.sh"
+. "$repo/deploy/results.sh"
 
 usage() {
     cat <<'USAGE'
-usage: deploy/test.sh [--ci | --all | --full] [NEXTEST_ARGUMENT...]
-       deploy/test.sh --all --part PART
+usage: deploy/test.sh [--ci | --all | --full] [--again | --status]
+       deploy/test.sh [--ci | --all | --full] NEXTEST_ARGUMENT...
+       deploy/test.sh --all [--again | --status] --part PART
        deploy/test.sh --fast [NEXTEST_ARGUMENT...]
        deploy/test.sh --kvm
 
@@ -15,8 +17,12 @@ deploy/quickstart.sh has not built yet. Exits with an error if anything fails, o
 running. Guests run under KVM if this machine has it. In a container, names the tests that it skips for lack
 of privileges. deploy/lint.sh checks the format and the lints.
 
+Each result is recorded, and a later run of the same code skips the tests that have passed. So you can stop a run, and
+continue it with the same command.
+
 NEXTEST_ARGUMENTs are passed to `cargo nextest run`, whose last line is the number of passed and failed tests.
-With such arguments, only these tests run, without the checks of released versions and the emulated host.
+With such arguments, only these tests run, also if they have passed, and without the checks of released versions
+and the emulated host.
 
 Options:
   --ci     run what gates a change: also more tests of each capability, the simulation's scenarios, and the
@@ -32,12 +38,15 @@ Options:
              engine, access, cluster, durability, forking, guests    the test program of this name
   --full   test before a release: like --all, but repeat random tests more often, fuzz all parsers, and also
            run the tests of guests with the Debian image, and those of PCI devices. Takes hours
+  --again  also run the tests that have passed with this code
+  --status run nothing, and print which tests have passed with this code, which only with earlier code, and which never
   --fast   only run the unit tests, without agents and guests
   --kvm    only run the tests under KVM, in an emulated host if necessary (deploy/test-hosts.sh kvm)
 
 Examples:
   deploy/test.sh
   deploy/test.sh --all --part forking
+  deploy/test.sh --all --status
   deploy/test.sh --all -E 'test(/^across_hosts::/)'
 
 These environment variables say how much the tests do:
@@ -80,6 +89,8 @@ Other environment variables:
                    uses the smallest guest that it can; with --full, tiny
   FP_TEST_COPIES   if set, the agents keep fork servers, as they do for users without KVM. By default, tests
                    load their forks, as under KVM
+  FP_RESULTS       directory of the results (default: .local/results). Machines can share it, or copy its files
+  FP_SHARE         this machine's share of the tests, such as 2/3
   FP_RELEASED      directory with the agent of the newest release: see deploy/released.sh --help
 
 The script tells the tests where the guest images are (FP_TEST_IMAGE, FP_TEST_DEBIAN and FP_TEST_CLOUD) and
@@ -94,6 +105,13 @@ case "${1:-}" in
     --ci | --all | --full | --fast) size=${1#--}; shift ;;
 esac
 is_complete() { [ "$size" = all ] || [ "$size" = full ]; }
+
+mode=open
+case "$size ${1:-}" in
+    fast*) ;;
+    *' --again' | *' --status') mode=${1#--}; shift ;;
+esac
+[ "$mode" != status ] || [ $# = 0 ] || [ "$1" = --part ] || die "--status takes no arguments for nextest"
 
 part='' selected='all()'
 if [ "${1:-}" = --part ]; then
@@ -139,6 +157,7 @@ build_images() {
 hash -r
 cd "$repo"
 trap return_build_to_owner EXIT
+[ "$size" = fast ] || begin_results
 
 packages=(--workspace --exclude fp-bench) dependencies=--test-default
 if is_complete; then packages=(--workspace) dependencies=--test; fi
@@ -193,7 +212,7 @@ fi
 find_fpagent built
 FP_TEST_FAILPOINTS_AGENT=$(target_dir)/debug/fpagent
 export FP_TEST_FAILPOINTS_AGENT
-if [ "$size" = full ]; then "$repo/deploy/fuzz.sh" --time "$FP_FUZZ_SECONDS"; fi
+if [ "$size" = full ] && [ "$mode" != status ]; then "$repo/deploy/fuzz.sh" --time "$FP_FUZZ_SECONDS"; fi
 # The path must be short, because it contains sockets, whose paths are limited to 107 bytes. Guests run as other users
 # and must be able to reach their files in it. /tmp may be in memory, unlike a real data directory.
 work=$(mktemp -d /var/tmp/fpt.XXXXXX)
@@ -250,18 +269,56 @@ check_releases() {
     return $status
 }
 
-run() { # MESSAGE NEXTEST_ARGUMENT...
-    say "$1"
+nextest() { # COMMAND ARGUMENT...
+    local key
+    key=$(results_key)
     # No backtraces: only the end of a long output is shown, and it should say what failed.
     RUST_BACKTRACE=0 FP_TEST_RUN=$work TMPDIR=$work FP_TEST_IMAGE=$image FP_TEST_DEBIAN=$debian FP_TEST_CLOUD=$cloud \
         FPAGENT=$fpagent FPAGENT_GUEST=$image FPAGENT_GUEST_PROGRAM=$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest \
-        cargo nextest run "${packages[@]}" --profile "$size" --test-threads $threads "${@:2}"
+        FP_RESULTS_KEY=$key cargo nextest "$1" --cargo-quiet "${packages[@]}" --profile "$size" "${@:2}"
 }
 
-failed=0 failed_steps=()
+run() { # NEXTEST_ARGUMENT...
+    nextest run --config "target.'cfg(unix)'.runner = ['$repo/deploy/record']" --test-threads $threads "$@"
+}
+
+# Runs this machine's share of the tests that FILTER selects, except those that have passed.
+run_open() { # MESSAGE FILTER
+    local program name filters=()
+    nextest list --message-format oneline -E "$2" | own_share >"$work/selected" || return
+    case $mode in
+        status) describe_tests <"$work/selected" >>"$work/status"; return ;;
+        again) cp "$work/selected" "$work/open"; : >"$work/cases" ;;
+        open) open_tests <"$work/selected" >"$work/open"; passed_cases <"$work/open" >"$work/cases" ;;
+    esac
+    while read -r program name; do filters+=(-E "binary_id(=$program) and test(=$name)"); done <"$work/open"
+
+    say "$1"
+    cmp -s "$work/selected" "$work/open" ||
+        say "skipped $(($(wc -l <"$work/selected") - $(wc -l <"$work/open"))) tests that have passed with this code; --again runs them"
+    [ ! -s "$work/open" ] || FP_RESULTS_PASSED=$work/cases run "${filters[@]}"
+}
+
+failed=0 failed_steps=() steps=0
 # Runs a step that the runner's count does not include, and keeps its output for the report at the end.
+attempt() { # NAME COMMAND...
+    "${@:2}" > >(tee "$work/$1.log") 2>&1 && return
+    failed=1 failed_steps+=("$1")
+    return 1
+}
+
+# Like `attempt`, for a step with a result of its own.
 step() { # NAME COMMAND...
-    "${@:2}" > >(tee "$work/$1.log") 2>&1 || failed=1 failed_steps+=("$1")
+    local begun=$SECONDS status=0
+    ((steps++ % ${share#*/} + 1 == ${share%/*})) || return 0
+    case $mode in
+        status) describe_tests <<<"$1" >>"$work/status"; return ;;
+        open) [ -n "$(open_tests <<<"$1")" ] || { say "skipped what has passed with this code: $1"; return; } ;;
+    esac
+
+    say "running $1"
+    attempt "$@" || status=1
+    FP_RESULTS_KEY=$(results_key) FP_RESULTS_TEST=$1 "$repo/deploy/record" --ended $status $((SECONDS - begun)) || true
 }
 released=$(released_dir)
 if [ "$size" = default ]; then
@@ -317,19 +374,17 @@ if [ $# = 0 ] && is_complete && has_part units; then
 fi
 # nextest does not run examples in doc comments. rustdoc would read all crates again even if there are none.
 if [ "$size" != default ] && has_part units && git grep -qE '^\s*//[/!](\s*```|\s{5})' -- '*/src/*.rs'; then
-    say "testing the examples in doc comments"
     step "the examples in doc comments" cargo test --quiet "${packages[@]}" --doc
 fi
 # The build's files are still being written to disk, which would delay the tests' own writes for seconds.
 sync
 if [ $# = 0 ] && [ -d "$released" ] && has_part released; then
-    say "checking the compatibility with released versions"
     step "the checks of released versions" check_releases
 fi
 check_static_client() {
     local client
     client=$("$repo/deploy/build-client.sh" linux) &&
-        FPAGENT_CLIENT=$client run "running a laptop with the static client" -E 'test(=gateway::a_laptop_works_through_proxies)'
+        FPAGENT_CLIENT=$client run -E 'test(=gateway::a_laptop_works_through_proxies)'
 }
 if [ $# = 0 ] && is_complete && has_part client; then
     step "the client for Linux" check_static_client
@@ -344,28 +399,31 @@ if [ $# = 0 ] && is_complete && ! has_kvm && has_part kvm; then
         env FP_TEST_RUN="$work" TMPDIR="$work" FPAGENT="$fpagent" "$repo/deploy/test-hosts.sh" kvm --quick
 fi
 if [ $# = 0 ] && is_complete && ! has_kvm && has_part guests; then
-    FP_TEST_COPIES=1 step "the tests with fork servers" run "running tests of guests with fork servers" \
-        -E 'binary(guests) and test(/^(history_model|identity|layers|network|screens|selffork|sizes)::/)'
+    FP_TEST_COPIES=1 attempt "the tests with fork servers" run_open "running tests of guests with fork servers" \
+        'binary(guests) and test(/^(history_model|identity|layers|network|screens|selffork|sizes)::/)' || true
 fi
 if [ "$size" = full ]; then
-    FP_TEST_GUESTS=debian step "the tests with the Debian image" run "running the tests of guests with the Debian image" \
-        -E 'binary(guests) and test(/^(agent_restart|exec|files|forks|identity|layers|network|selffork)::/)'
+    FP_TEST_GUESTS=debian attempt "the tests with the Debian image" run_open "running the tests of guests with the Debian image" \
+        'binary(guests) and test(/^(agent_restart|exec|files|forks|identity|layers|network|selffork)::/)' || true
     step "the tests of PCI devices" env FPAGENT="$fpagent" "$repo/deploy/test-hosts.sh" devices
 fi
 
-# A second filter would add to the user's selection instead of narrowing it.
-[ $# != 0 ] || set -- -E "($selected) and not ($excluded)"
 # By default, the runner's count is the last line.
 is_complete || say_skipped
-results=target/nextest/$size/junit.xml
-rm -f "$results"
-[ -z "$selected" ] || run "running the tests" "$@" || failed=1
+junit=target/nextest/$size/junit.xml
+rm -f "$junit"
+if [ $# != 0 ]; then
+    run "$@" || failed=1
+elif [ -n "$selected" ]; then
+    run_open "running the tests" "($selected) and not ($excluded)" || failed=1
+fi
 if is_complete; then say_skipped; fi
+if [ "$mode" = status ]; then touch "$work/status"; report_tests <"$work/status" || failed=1; fi
 # The output of these steps is far above, and CI may show only the end of a log.
 for name in "${failed_steps[@]}"; do
     say "failed: $name; the output ended with:"
     tail -n 30 "$work/$name.log"
 done
 # The runner prints a failed test's output after its name, so the end of a log would lack that name.
-[ ! -e "$results" ] || awk -F '"' '/^ *<testcase / { name = $2 } /^ *<(failure|error) / { print "error: failed test " name }' "$results"
+[ ! -e "$junit" ] || awk -F '"' '/^ *<testcase / { name = $2 } /^ *<(failure|error) / { print "error: failed test " name }' "$junit"
 exit $failed

@@ -1,7 +1,9 @@
 # `test-hosts.sh default`: runs each test of CI's set that starts a guest under KVM. Sourced by test-hosts.sh.
 # shellcheck shell=bash disable=SC2154
 
-results=$hosts/results
+. "$repo/deploy/results.sh"
+# In the directory of the results.
+logs=logs-$HOSTNAME
 
 # Prints the program and the name of each selected test of CI's set, and copies the programs to FOLDER.
 list_tests() { # FOLDER NEXTEST_ARGUMENT...
@@ -9,9 +11,9 @@ list_tests() { # FOLDER NEXTEST_ARGUMENT...
     local program path
     (cd "$repo" && cargo nextest list --profile ci --cargo-quiet "${packages[@]}" --message-format json "${@:2}") >"$work/list.json"
 
-    jq -r "$suites"' | select(.tests != []) | "\(."binary-name") \(."binary-path")"' "$work/list.json" |
+    jq -r "$suites"' | select(.tests != []) | "\(."binary-id") \(."binary-path")"' "$work/list.json" |
         while read -r program path; do cp "$path" "$1/$program"; done
-    jq -r "$suites"' | "\(."binary-name") \(.tests[])"' "$work/list.json"
+    jq -r "$suites"' | "\(."binary-id") \(.tests[])"' "$work/list.json"
 }
 
 # Fills FOLDER for deploy/host/worker. It gets copies of the programs, so a build during the run changes nothing.
@@ -25,19 +27,21 @@ prepare_workers() { # FOLDER NEXTEST_ARGUMENT...
     fi
 
     copy_agent_and_image "$folder"
-    list_tests "$folder" -E "kind(test) and (package(fp-tests) or package(fp-qemu)) and not ($excluded)" "${@:2}" >"$folder/tests"
-    [ -s "$folder/tests" ] || die "no test of CI's set matches ${*:2}"
+    list_tests "$folder" -E "kind(test) and (package(fp-tests) or package(fp-qemu)) and not ($excluded)" "${@:2}" |
+        own_share >"$folder/selected"
+    [ -s "$folder/selected" ] || die "no test of CI's set matches ${*:2}"
 
     cp "${FP_TEST_FAILPOINTS_AGENT:-$(target_dir)/debug/fpagent}" "$folder/fpagent-failpoints"
     ! cmp -s "$folder"/fpagent{,-failpoints} || ln -f "$folder"/fpagent{,-failpoints}
-    cp "$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest" "$repo/deploy/host/worker" "$folder/"
+    cp "$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest" "$repo"/deploy/{host/worker,record} "$folder/"
     cp "$repo/deploy/host/mirror" "$folder/run.sh"
-    git -C "$repo" describe --always --dirty >"$folder/commit"
     target_dir >"$folder/target-dir"
     cat >"$folder/environment" <<ENVIRONMENT
 export PATH=\$PATH:${PATH@Q} FP_RELEASED=${released@Q} TMPDIR=/var/tmp RUST_BACKTRACE=0 FP_TEST_ACCELERATOR=kvm
 export FPAGENT=\$here/fpagent FP_TEST_FAILPOINTS_AGENT=\$here/fpagent-failpoints
 export FP_TEST_IMAGE=\$here/tiny FPAGENT_GUEST=\$here/tiny FPAGENT_GUEST_PROGRAM=\$here/fpguest
+export FP_RESULTS_KEY=$(printf %q "$(results_key)") FP_RESULTS_PASSED=\$here/cases
+logs=${logs@Q}
 ENVIRONMENT
 }
 
@@ -57,30 +61,31 @@ emulate_workers() { # FOLDER
     wait
 }
 
-# Prints the directories for the results of those tests of FOLDER that have not passed.
-open_results() { # FOLDER
-    local program test
-    while read -r program test; do
-        [ -e "$results/$program::$test/passed" ] || printf '%s\n' "$results/$program::$test"
-    done <"$1/tests"
+# Reads names of tests, and prints them by the time of their last pass, the longest first. Those that have never passed lead.
+longest_first() {
+    describe_tests | awk -F '\t' '!index($4, " > ") { print ($3 == "-" ? 1e6 : $3) "\t" $4 }' | sort -s -g -r -k 1,1 | cut -f 2
 }
 
-test_default_set() { # [--resume] [NAME...]
-    local open total
-    if [ "${1:-}" = --resume ]; then shift; else rm -rf "$results"; fi
-    mkdir -p "$results"
-    prepare_workers "$work/in" "$@"
-    total=$(wc -l <"$work/in/tests")
+test_default_set() { # [--again | --status] [NAME...]
+    local mode=open folder=$work/in open
+    export FP_TEST_ACCELERATOR=kvm
+    case ${1:-} in --again | --status) mode=${1#--}; shift ;; esac
+    prepare_workers "$folder" "$@"
 
-    mapfile -t open < <(open_results "$work/in")
-    if [ ${#open[@]} != 0 ]; then
-        say "running ${#open[@]} of $total tests under KVM"
-        rm -rf "${open[@]}"
-        if has_kvm; then bash "$work/in/worker" "$results"; else emulate_workers "$work/in"; fi
+    case $mode in
+        status) describe_tests <"$folder/selected" | report_tests; return ;;
+        again) longest_first <"$folder/selected" >"$folder/tests"; : >"$folder/cases" ;;
+        open) open_tests <"$folder/selected" | longest_first >"$folder/tests"; passed_cases <"$folder/tests" >"$folder/cases" ;;
+    esac
+    if [ -s "$folder/tests" ]; then
+        say "running $(wc -l <"$folder/tests") of $(wc -l <"$folder/selected") tests under KVM"
+        rm -rf "${results:?}/$logs"
+        mkdir "$results/$logs"
+        if has_kvm; then bash "$folder/worker" "$results"; else emulate_workers "$folder"; fi
     fi
 
-    mapfile -t open < <(open_results "$work/in")
-    [ ${#open[@]} = 0 ] || printf 'failed or not run: %s/log\n' "${open[@]}" >&2
-    say "$((total - ${#open[@]})) of $total tests passed"
-    [ ${#open[@]} = 0 ] || die "\`deploy/test-hosts.sh default --resume\` runs only the others again"
+    mapfile -t open < <(open_tests <"$folder/selected")
+    [ ${#open[@]} = 0 ] || printf 'failed or not run: %s\n' "${open[@]}" >&2
+    say "$(($(wc -l <"$folder/selected") - ${#open[@]})) of $(wc -l <"$folder/selected") tests have passed"
+    [ ${#open[@]} = 0 ] || die "the logs are in $results/$logs; the same command runs only these tests again"
 }

@@ -2,7 +2,7 @@ import pytest
 
 from support import REPOSITORY, data, fp, shell, use_new_key
 
-pytest_plugins = ["table"]
+pytest_plugins = ["results", "table"]
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -41,6 +41,8 @@ pub mod random;
 pub mod rates;
 pub mod raw;
 pub mod requests;
+#[cfg(test)]
+mod results;
 pub mod screens;
 pub mod secrecy;
 pub mod session;

@@ -1,0 +1,56 @@
+//! Checks which tests a run skips, with the functions of `deploy/results.sh` in a small repository.
+
+use std::{fs, process::Command};
+
+use crate::repository;
+
+/// `attempt NAME COMMAND...` runs a test, and `states` prints those of the tests a, b and c.
+const PRELUDE: &str = r#"
+set -euo pipefail
+repo=$PWD
+die() { echo "$*"; exit 1; }
+has_kvm() { false; }
+. "$deploy/results.sh"
+attempt() { FP_RESULTS_KEY=$(results_key) FP_RESULTS_TEST=$1 "$deploy/record" "${@:2}" || true; }
+states() { printf '%s\n' a b c | describe_tests | cut -f 1 | paste -sd ' '; }
+open() { printf '%s\n' a b c | own_share | open_tests | paste -sd ' '; }
+begin_results
+"#;
+
+#[test]
+fn a_run_repeats_only_what_has_not_passed_with_its_code() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join(".gitignore"), "/.local").unwrap();
+    let run = |before: &str, script: &str| {
+        let output = Command::new("bash")
+            .args(["-c", &format!("git init -q\n{before}\n{PRELUDE}\n{script}")])
+            .env_clear()
+            .env("PATH", "/usr/bin:/bin")
+            .env("deploy", repository().join("deploy"))
+            .current_dir(folder.path())
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    };
+
+    let interrupted = "attempt a true; attempt b false; attempt c sh -c 'kill -9 $PPID'; states";
+    assert_eq!(run("", interrupted), "passed failed never");
+    assert_eq!(run("", "open"), "b c");
+    assert_eq!(run("FP_SHARE=1/2", "open"), "c");
+    assert_eq!(run("FP_SHARE=2/2", "open"), "b");
+    assert_eq!(run("FP_SEED=2", "states"), "never never never");
+    assert_eq!(run("FP_TEST_ACCELERATOR=kvm", "open"), "a b c");
+
+    assert_eq!(run("", "attempt b true; attempt a false; open"), "a c");
+    assert_eq!(run("echo new >source", "states"), "earlier earlier never");
+    assert_eq!(run("", "open"), "a b c");
+    assert_eq!(run("rm source", "open"), "a c");
+
+    // A case of pytest follows its test, and is not run by its name.
+    assert_eq!(
+        run("", "attempt 'c > one' true; states"),
+        "failed passed never passed"
+    );
+    assert_eq!(run("", "open; echo c | passed_cases"), "a c\nc > one");
+}
