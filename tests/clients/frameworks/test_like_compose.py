@@ -188,6 +188,13 @@ def test_what_cannot_be_sent(scenario: Scenario, archive: Path, tmp_path: Path, 
             client(scenario, folder, archive)
 
 
+def test_an_unset_variable_is_no_path(archive: Path, tmp_path: Path) -> None:
+    text = app("build: {context: 2024, dockerfile: $UNSET}", "volumes: [{type: bind, source: $UNSET, target: /data}]")
+    folder = write(tmp_path, {"compose.yaml": text, "2024/Dockerfile": "FROM small", "secret": "private"})
+    assert _projects.read(forkypig.Compose(folder, whole_folder=False), archive).images == ["small"]
+    assert b"private" not in archive.read_bytes()
+
+
 def test_harbor(system: Path, archive: Path, tmp_path: Path, monkeypatch: MonkeyPatch) -> None:
     """Harbor's environment for Docker says with which files and variables it would run Compose."""
     folder = create(Scenario(None, {

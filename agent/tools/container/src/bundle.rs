@@ -1,7 +1,7 @@
 //! Collects the files of a `COPY` or `ADD`, and writes them as a tar archive for the guest.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io::{self, BufWriter, Read as _, Write as _},
     os::unix::fs::MetadataExt as _,
@@ -287,24 +287,41 @@ impl Bundle {
 
     /// Returns a digest of everything except the times, which change with each checkout.
     pub fn digest(&self, scratch: &Scratch) -> io::Result<String> {
+        let mut contents = BTreeMap::new();
+        let items = self.items.iter().enumerate();
+        for (index, Item { source, .. }) in items.filter(|(_, item)| item.kind.is_file()) {
+            let mut content =
+                Hashing::new(File::open(source).map_err(|error| about(source, &error))?);
+            scratch.advance(io::copy(&mut content, &mut io::sink())?)?;
+            contents.insert(index, content.digest());
+        }
+        self.digest_with(&contents)
+    }
+
+    /// Writes the archive, and returns its [digest](Self::digest) and path. Reads each file once, so that the two agree
+    /// even if a file is saved meanwhile.
+    pub fn pack(&self, scratch: &Scratch) -> io::Result<(String, PathBuf)> {
+        let mut contents = BTreeMap::new();
+        let path = self.write_items(None, None, scratch, Some(&mut contents))?;
+        Ok((self.digest_with(&contents)?, path))
+    }
+
+    /// `contents` has the digest of each regular file, by the index of its item.
+    fn digest_with(&self, contents: &BTreeMap<usize, String>) -> io::Result<String> {
         let mut list = vec![u8::from(self.has_folder)];
-        for Item {
-            path,
-            kind,
-            source,
-            mode,
-            owner,
-            modified: _,
-        } in &self.items
-        {
+        for (index, item) in self.items.iter().enumerate() {
+            let Item {
+                path,
+                kind,
+                source,
+                mode,
+                owner,
+                modified: _,
+            } = item;
             write!(list, "{path:?} {} {mode} {owner:?} ", kind.as_byte())?;
-            if kind.is_file() {
-                let mut content =
-                    Hashing::new(File::open(source).map_err(|error| about(source, &error))?);
-                scratch.advance(io::copy(&mut content, &mut io::sink())?)?;
-                writeln!(list, "{}", content.digest())?;
-            } else {
-                writeln!(list, "{source:?}")?;
+            match contents.get(&index) {
+                Some(content) => writeln!(list, "{content}")?,
+                None => writeln!(list, "{source:?}")?,
             }
         }
         Ok(digest::of(&list))
@@ -317,21 +334,38 @@ impl Bundle {
         mode: Option<&str>,
         scratch: &Scratch,
     ) -> io::Result<PathBuf> {
+        self.write_items(owner, mode, scratch, None)
+    }
+
+    fn write_items(
+        &self,
+        owner: Option<(u64, u64)>,
+        mode: Option<&str>,
+        scratch: &Scratch,
+        mut digests: Option<&mut BTreeMap<usize, String>>,
+    ) -> io::Result<PathBuf> {
         let (file, path) = scratch.create()?;
         let mut archive = tar::Builder::new(BufWriter::new(file));
-        for item in &self.items {
+        for (index, item) in self.items.iter().enumerate() {
             let mut header = header_of(item, owner, mode)?;
             match item.kind {
                 EntryType::Symlink | EntryType::Link => {
                     archive.append_link(&mut header, &item.path, &item.source)?
                 }
                 EntryType::Regular => {
-                    let content = File::open(&item.source)?;
+                    let content =
+                        File::open(&item.source).map_err(|error| about(&item.source, &error))?;
                     let size = content.metadata()?.len();
                     scratch.check_room(size)?;
                     header.set_size(size);
                     let mut content = content.take(size);
-                    archive.append_data(&mut header, &item.path, &mut content)?;
+                    if let Some(digests) = &mut digests {
+                        let mut hashing = Hashing::new(&mut content);
+                        archive.append_data(&mut header, &item.path, &mut hashing)?;
+                        digests.insert(index, hashing.digest());
+                    } else {
+                        archive.append_data(&mut header, &item.path, &mut content)?;
+                    }
                     if content.limit() > 0 {
                         return Err(about(&item.source, &invalid("the file became shorter")));
                     }

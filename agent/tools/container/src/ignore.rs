@@ -35,7 +35,7 @@ impl Ignore {
                 continue;
             }
             rules.push(Rule {
-                pattern: pattern(text)
+                pattern: pattern(&without_backslashes(text))
                     .map_err(|error| io::Error::other(format!("{line:?}: {error}")))?,
                 ignores: exception.is_none(),
             });
@@ -61,17 +61,53 @@ impl Ignore {
     }
 }
 
+/// Docker escapes a character with a backslash, and the library with brackets.
+fn without_backslashes(text: &str) -> String {
+    let mut result = String::new();
+    let mut letters = text.chars();
+    while let Some(letter) = letters.next() {
+        match letter {
+            '\\' => result += &Pattern::escape(&letters.next().unwrap_or(letter).to_string()),
+            _ => result.push(letter),
+        }
+    }
+    result
+}
+
 /// Converts a pattern of Docker.
 pub(crate) fn pattern(text: &str) -> io::Result<Pattern> {
     let text = clamped(text.as_ref()).to_string_lossy().replace("[^", "[!");
     // The library accepts `**` only as a whole name.
+    let last = text.matches('/').count();
     let names: Vec<_> = text
         .split('/')
-        .map(|name| match name.strip_prefix("**") {
+        .enumerate()
+        .map(|(index, name)| match name.strip_prefix("**") {
             Some("") => name.to_owned(),
             Some(rest) => format!("**/*{}", rest.replace("**", "*")),
+            None if name.ends_with("**") && index < last => name.replace("**", "*") + "/**",
             None => name.replace("**", "*"),
         })
         .collect();
     Pattern::new(&names.join("/")).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn escapes_and_stars_mean_what_they_do_in_docker() {
+        for (line, ignored, kept) in [
+            (r"\#*\#", "#a#", "a#"),
+            (r"src/\[id\].js", "src/[id].js", "src/i.js"),
+            (r"a\*", "a*", "ab"),
+            ("s**/*.key", "src/sub/deep.key", "other/deep.key"),
+            ("s**", "src/a", "other"),
+        ] {
+            let ignore = Ignore::new([line]).unwrap();
+            assert!(ignore.ignores(ignored.as_ref()), "{line}");
+            assert!(!ignore.ignores(kept.as_ref()), "{line}");
+        }
+    }
 }

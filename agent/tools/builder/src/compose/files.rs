@@ -21,8 +21,7 @@ impl ProjectFiles {
     ) -> Result<Self, Failure> {
         let work = Work::new()?;
         let packing = work.run("packing files", move |scratch| {
-            let bundle = collect(scratch)?;
-            io::Result::Ok((bundle.digest(scratch)?, bundle.write(None, None, scratch)?))
+            collect(scratch)?.pack(scratch)
         });
         let (digest, archive) = packing.await?;
         Ok(Self {

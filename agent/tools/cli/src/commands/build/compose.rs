@@ -23,7 +23,7 @@ use proto::v1::ComposeSources;
 use serde_json::Value;
 
 use self::{
-    document::{entries, field, is_true, items, texts, without_marks},
+    document::{entries, field, filled, is_true, items, texts, without_marks},
     loader::Loader,
     variables::Shell,
 };
@@ -242,7 +242,7 @@ fn add_image(loader: &mut Loader<'_>, service: &Value, scope: &Variables) -> Res
     let Loader { shell, sources } = loader;
     let Some(build) = service.get("build").filter(|build| build.is_object()) else {
         let image = texts(&service["image"]).map(str::to_owned);
-        if LOCAL_FIRST.contains(&service["pull_policy"].as_str().unwrap_or("missing")) {
+        if LOCAL_FIRST.contains(&filled(&service["pull_policy"]).unwrap_or("missing")) {
             sources.images.extend(image);
         } else {
             sources.pulled_images.extend(image);
@@ -258,8 +258,8 @@ fn add_image(loader: &mut Loader<'_>, service: &Value, scope: &Variables) -> Res
         return Ok(());
     };
 
-    let file = context.join(build["dockerfile"].as_str().unwrap_or("Dockerfile"));
-    let text = match build["dockerfile_inline"].as_str() {
+    let file = context.join(filled(&build["dockerfile"]).unwrap_or("Dockerfile"));
+    let text = match filled(&build["dockerfile_inline"]) {
         Some(text) => text.to_owned(),
         None => sources.read(&file)?,
     };

@@ -152,13 +152,13 @@ fn read_dockerfile(file: &Path) -> Result<String, Failure> {
 
 /// Returns the digest.
 fn pack(sources: &mut Sources, archive: Option<&Path>) -> Result<String, Failure> {
-    if archive.is_some() {
-        sources.complete(CLUTTER)?;
-    }
     let scratch = Scratch::new()?;
-    let bundle = sources.bundle(&scratch)?;
-    if let Some(archive) = archive {
-        fs::rename(bundle.write(None, None, &scratch)?, archive)?;
-    }
-    Ok(bundle.digest(&scratch)?)
+    let Some(archive) = archive else {
+        return Ok(sources.bundle(&scratch)?.digest(&scratch)?);
+    };
+
+    sources.complete(CLUTTER)?;
+    let (digest, written) = sources.bundle(&scratch)?.pack(&scratch)?;
+    fs::rename(written, archive)?;
+    Ok(digest)
 }

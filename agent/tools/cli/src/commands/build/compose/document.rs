@@ -28,6 +28,8 @@ fn convert(yaml: &Yaml, shell: &mut Shell, scope: &Variables) -> Result<Value, F
         }
         Yaml::Tagged(tagged) => return convert(&tagged.value, shell, scope),
         Yaml::String(text) => return Ok(shell.expand(text, scope)?.into()),
+        // A path or a name may look like a number.
+        Yaml::Number(number) => return Ok(number.to_string().into()),
         other => return serde_json::to_value(other).map_err(refused),
     };
 
@@ -74,6 +76,11 @@ pub fn without_marks(value: Value) -> Value {
     };
     let kept = entries.into_iter().filter(|(key, _)| !key.starts_with('!'));
     kept.map(|(key, one)| (key, without_marks(one))).collect()
+}
+
+/// Returns a text, unless it is empty, which Compose treats like a missing one.
+pub fn filled(value: &Value) -> Option<&str> {
+    value.as_str().filter(|text| !text.is_empty())
 }
 
 /// Compose also takes the words of YAML 1.1.

@@ -207,6 +207,9 @@ impl Loader<'_> {
             service.pointer_mut(list).into_iter().for_each(to_mapping);
         }
         if let Some(build) = service.get_mut("build") {
+            if build["context"] == "" {
+                build["context"] = ".".into();
+            }
             self.resolve(build.get_mut("context"), base);
             for (_, context) in section(build, "additional_contexts") {
                 self.resolve(Some(context), base);
@@ -247,10 +250,13 @@ impl Loader<'_> {
         }
     }
 
-    /// Returns null for the address of a remote context.
+    /// Returns null for the address of a remote context, and for the empty text that an unset variable leaves.
     fn path(&mut self, text: &str, base: &Path) -> Value {
         let remotes = ["git@", "github.com/", "service:"];
-        if text.contains("://") || remotes.iter().any(|start| text.starts_with(start)) {
+        if text.is_empty()
+            || text.contains("://")
+            || remotes.iter().any(|start| text.starts_with(start))
+        {
             return Value::Null;
         }
         if let Some(rest) = text.strip_prefix('~')
