@@ -243,8 +243,11 @@ finish() {
             printf '  %s %s\n' "$pid" "$(tr '\0' ' ' 2>/dev/null <"/proc/$pid/cmdline" | cut -c 1-200)" >&2
             kill -KILL "$pid" 2>/dev/null || true
         done
+        # Nothing says which test has left them. After an interruption, they are expected.
+        [ "$status" = 130 ] || discard_results "of these processes"
         [ "$status" != 0 ] || status=1
     fi
+    end_results
     rm -rf "$work"
     return_build_to_owner
     exit "$status"
@@ -288,18 +291,18 @@ run_open() { # MESSAGE FILTER
     nextest list --message-format oneline -E "$2" | own_share >"$work/selected" || return
     case $mode in
         status) describe_tests <"$work/selected" >>"$work/status"; return ;;
-        again) cp "$work/selected" "$work/open"; : >"$work/cases" ;;
-        open) open_tests <"$work/selected" >"$work/open"; passed_cases <"$work/open" >"$work/cases" ;;
+        again) record_tests open <"$work/selected" ;;
     esac
+    open_tests <"$work/selected" >"$work/open"
     while read -r program name; do filters+=(-E "binary_id(=$program) and test(=$name)"); done <"$work/open"
 
     say "$1"
     cmp -s "$work/selected" "$work/open" ||
         say "skipped $(($(wc -l <"$work/selected") - $(wc -l <"$work/open"))) tests that have passed with this code; --again runs them"
-    [ ! -s "$work/open" ] || FP_RESULTS_PASSED=$work/cases run "${filters[@]}"
+    [ ! -s "$work/open" ] || run "${filters[@]}"
 }
 
-failed=0 failed_steps=() steps=0
+failed=0 failed_steps=()
 # Runs a step that the runner's count does not include, and keeps its output for the report at the end.
 attempt() { # NAME COMMAND...
     "${@:2}" > >(tee "$work/$1.log") 2>&1 && return
@@ -309,16 +312,17 @@ attempt() { # NAME COMMAND...
 
 # Like `attempt`, for a step with a result of its own.
 step() { # NAME COMMAND...
-    local begun=$SECONDS status=0
-    ((steps++ % ${share#*/} + 1 == ${share%/*})) || return 0
+    local begun=$SECONDS outcome=passed
+    [ -n "$(own_share <<<"$1")" ] || return 0
     case $mode in
         status) describe_tests <<<"$1" >>"$work/status"; return ;;
         open) [ -n "$(open_tests <<<"$1")" ] || { say "skipped what has passed with this code: $1"; return; } ;;
     esac
 
     say "running $1"
-    attempt "$@" || status=1
-    FP_RESULTS_KEY=$(results_key) FP_RESULTS_TEST=$1 "$repo/deploy/record" --ended $status $((SECONDS - begun)) || true
+    record_tests open <<<"$1"
+    attempt "$@" || outcome=failed
+    record_tests $outcome $((SECONDS - begun)) <<<"$1"
 }
 released=$(released_dir)
 if [ "$size" = default ]; then

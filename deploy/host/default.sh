@@ -40,8 +40,8 @@ prepare_workers() { # FOLDER NEXTEST_ARGUMENT...
 export PATH=\$PATH:${PATH@Q} FP_RELEASED=${released@Q} TMPDIR=/var/tmp RUST_BACKTRACE=0 FP_TEST_ACCELERATOR=kvm
 export FPAGENT=\$here/fpagent FP_TEST_FAILPOINTS_AGENT=\$here/fpagent-failpoints
 export FP_TEST_IMAGE=\$here/tiny FPAGENT_GUEST=\$here/tiny FPAGENT_GUEST_PROGRAM=\$here/fpguest
-export FP_RESULTS_KEY=$(printf %q "$(results_key)") FP_RESULTS_PASSED=\$here/cases
-logs=${logs@Q}
+export FP_RESULTS_KEY=$(printf %q "$(results_key)")
+logs=${logs@Q} run=$(basename "$FP_RESULTS_FILE" .tsv)
 ENVIRONMENT
 }
 
@@ -74,14 +74,15 @@ test_default_set() { # [--again | --status] [NAME...]
 
     case $mode in
         status) describe_tests <"$folder/selected" | report_tests; return ;;
-        again) longest_first <"$folder/selected" >"$folder/tests"; : >"$folder/cases" ;;
-        open) open_tests <"$folder/selected" | longest_first >"$folder/tests"; passed_cases <"$folder/tests" >"$folder/cases" ;;
+        again) record_tests open <"$folder/selected" ;;
     esac
+    open_tests <"$folder/selected" | longest_first >"$folder/tests"
     if [ -s "$folder/tests" ]; then
         say "running $(wc -l <"$folder/tests") of $(wc -l <"$folder/selected") tests under KVM"
         rm -rf "${results:?}/$logs"
         mkdir "$results/$logs"
         if has_kvm; then bash "$folder/worker" "$results"; else emulate_workers "$folder"; fi
+        end_results
     fi
 
     mapfile -t open < <(open_tests <"$folder/selected")

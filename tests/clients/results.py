@@ -1,12 +1,11 @@
-"""Records each case beside the Rust test that runs it, and skips those that have passed with this code.
+"""Records each case beside the Rust test that runs it. deploy/results.sh describes the records.
 
-deploy/results.sh describes the records.
+No case is skipped, because its Rust test may check what all cases have left behind.
 """
 
 import os
 import time
 from collections.abc import Generator
-from pathlib import Path
 
 import pytest
 
@@ -27,16 +26,9 @@ def _record(item: pytest.Item, outcome: str, seconds: float = 0) -> None:
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if not _TEST:
-        return
-    # The table needs the results of all its cases.
-    may_skip = "FP_RESULTS_PASSED" in os.environ and not config.getoption("table", False)
-    passed = set(Path(os.environ["FP_RESULTS_PASSED"]).read_text().splitlines()) if may_skip else set()
-    for item in items:
-        _record(item, "found")
-        if _name(item) in passed:
-            item.add_marker(pytest.mark.skip(reason="it has passed with this code"))
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items if _TEST else []:
+        _record(item, "open")
 
 
 @pytest.hookimpl(wrapper=True)

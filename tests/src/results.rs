@@ -9,6 +9,7 @@ const PRELUDE: &str = r#"
 set -euo pipefail
 repo=$PWD
 die() { echo "$*"; exit 1; }
+say() { :; }
 has_kvm() { false; }
 . "$deploy/results.sh"
 attempt() { FP_RESULTS_KEY=$(results_key) FP_RESULTS_TEST=$1 "$deploy/record" "${@:2}" || true; }
@@ -35,10 +36,10 @@ fn a_run_repeats_only_what_has_not_passed_with_its_code() {
     };
 
     let interrupted = "attempt a true; attempt b false; attempt c sh -c 'kill -9 $PPID'; states";
-    assert_eq!(run("", interrupted), "passed failed never");
+    assert_eq!(run("", interrupted), "passed failed open");
     assert_eq!(run("", "open"), "b c");
-    assert_eq!(run("FP_SHARE=1/2", "open"), "c");
-    assert_eq!(run("FP_SHARE=2/2", "open"), "b");
+    assert_eq!(run("FP_SHARE=1/2", "open"), "b");
+    assert_eq!(run("FP_SHARE=2/2", "open"), "c");
     assert_eq!(run("FP_SEED=2", "states"), "never never never");
     assert_eq!(run("FP_TEST_ACCELERATOR=kvm", "open"), "a b c");
 
@@ -47,10 +48,21 @@ fn a_run_repeats_only_what_has_not_passed_with_its_code() {
     assert_eq!(run("", "open"), "a b c");
     assert_eq!(run("rm source", "open"), "a c");
 
+    // A pass does not count after a later attempt was killed, or if the sources changed during its run.
+    assert_eq!(run("", "attempt b sh -c 'kill -9 $PPID'; open"), "a b c");
+    assert_eq!(
+        run(
+            "",
+            "attempt a true; touch source; end_results; rm source; open"
+        ),
+        "a b c"
+    );
+    assert_eq!(run("", "attempt a true; end_results; open"), "b c");
+
     // A case of pytest follows its test, and is not run by its name.
     assert_eq!(
         run("", "attempt 'c > one' true; states"),
-        "failed passed never passed"
+        "passed open open passed"
     );
-    assert_eq!(run("", "open; echo c | passed_cases"), "a c\nc > one");
+    assert_eq!(run("", "open"), "b c");
 }
