@@ -34,11 +34,15 @@ impl Ignore {
             if text.is_empty() || line.starts_with('#') || inside(text.as_ref()).is_err() {
                 continue;
             }
-            rules.push(Rule {
-                pattern: pattern(&without_backslashes(text))
-                    .map_err(|error| io::Error::other(format!("{line:?}: {error}")))?,
-                ignores: exception.is_none(),
-            });
+
+            let text = without_backslashes(text);
+            for text in across_folders(&text).iter().chain([&text]) {
+                rules.push(Rule {
+                    pattern: pattern(text)
+                        .map_err(|error| io::Error::other(format!("{line:?}: {error}")))?,
+                    ignores: exception.is_none(),
+                });
+            }
         }
         Ok(Self(rules))
     }
@@ -74,18 +78,22 @@ fn without_backslashes(text: &str) -> String {
     result
 }
 
+/// In Docker, `a**b` also matches `a/x/b`. Returns the pattern for such paths, if a `**` follows a part of a name.
+fn across_folders(text: &str) -> Option<String> {
+    let mut stars = text.match_indices("**").map(|(at, _)| text.split_at(at));
+    let (start, rest) = stars.find(|(start, _)| !start.is_empty() && !start.ends_with('/'))?;
+    Some(format!("{start}*/**/{}", &rest[2..]))
+}
+
 /// Converts a pattern of Docker.
 pub(crate) fn pattern(text: &str) -> io::Result<Pattern> {
     let text = clamped(text.as_ref()).to_string_lossy().replace("[^", "[!");
     // The library accepts `**` only as a whole name.
-    let last = text.matches('/').count();
     let names: Vec<_> = text
         .split('/')
-        .enumerate()
-        .map(|(index, name)| match name.strip_prefix("**") {
+        .map(|name| match name.strip_prefix("**") {
             Some("") => name.to_owned(),
             Some(rest) => format!("**/*{}", rest.replace("**", "*")),
-            None if name.ends_with("**") && index < last => name.replace("**", "*") + "/**",
             None => name.replace("**", "*"),
         })
         .collect();
@@ -103,6 +111,7 @@ mod tests {
             (r"src/\[id\].js", "src/[id].js", "src/i.js"),
             (r"a\*", "a*", "ab"),
             ("s**/*.key", "src/sub/deep.key", "other/deep.key"),
+            ("src**key", "src/sub/key", "other/key"),
             ("s**", "src/a", "other"),
         ] {
             let ignore = Ignore::new([line]).unwrap();

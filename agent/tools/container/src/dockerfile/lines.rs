@@ -3,7 +3,7 @@
 use super::{Problem, SyntaxError};
 
 /// The text of one instruction.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Line {
     /// The number of its first line.
     pub number: usize,
@@ -16,7 +16,7 @@ pub(super) struct Line {
 }
 
 /// A here-document.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Document {
     /// The word that begins it, such as `<<-"END"`.
     pub word: String,

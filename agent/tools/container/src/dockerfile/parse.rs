@@ -9,6 +9,23 @@ use super::{
 impl Dockerfile {
     /// Parses a Dockerfile. Refuses options and instructions that a build cannot carry out.
     pub fn parse(text: &str) -> Result<Self, SyntaxError> {
+        Self::parse_with(text, instruction)
+    }
+
+    /// Parses a Dockerfile only to learn its images and sources. Drops the platforms and the options that our builds lack,
+    /// because Docker may be the one that builds it.
+    pub fn parse_for_docker(text: &str) -> Result<Self, SyntaxError> {
+        let mut file = Self::parse_with(text, without_unsupported_options)?;
+        file.stages
+            .iter_mut()
+            .for_each(|stage| stage.platform = None);
+        Ok(file)
+    }
+
+    fn parse_with(
+        text: &str,
+        instruction: fn(&Line, char) -> Result<Instruction, Problem>,
+    ) -> Result<Self, SyntaxError> {
         let text = text.trim_start_matches('\u{feff}');
         let mut file = Self {
             globals: Vec::new(),
@@ -111,6 +128,20 @@ fn instruction(line: &Line, escape: char) -> Result<Instruction, Problem> {
         text: line.first.clone(),
         kind,
     })
+}
+
+fn without_unsupported_options(line: &Line, escape: char) -> Result<Instruction, Problem> {
+    let mut line = line.clone();
+    loop {
+        let result = instruction(&line, escape);
+        let Err(Problem::Unsupported(option)) = &result else {
+            return result;
+        };
+        let Some(word) = words(&line.rest, escape).find(|word| word.starts_with(option)) else {
+            return result;
+        };
+        line.rest = line.rest.replacen(word, "", 1).trim_start().to_owned();
+    }
 }
 
 fn json(text: &str) -> Option<Vec<String>> {

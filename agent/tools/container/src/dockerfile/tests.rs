@@ -256,3 +256,14 @@ fn the_patterns_of_the_context_cover_all_that_may_be_read() {
         assert_eq!(file.context_patterns(), patterns, "{instructions}");
     }
 }
+
+#[test]
+fn a_file_for_docker_names_its_images_and_sources_despite_options_that_we_lack() {
+    let text = "FROM --platform=linux/arm64 base\nRUN --device=a --device=b --mount=type=cache,target=/c true\nCOPY a /";
+    assert!(Dockerfile::parse(text).is_err());
+
+    let file = Dockerfile::parse_for_docker(text).unwrap();
+    let global = Scope::global(&file, Variables::new()).unwrap();
+    assert_eq!(global.images_of(&file), ["base"]);
+    assert_eq!(file.context_patterns(), ["a"]);
+}

@@ -142,14 +142,14 @@ impl Sources {
         let Some(real) = self.add_rest(path, ignore)? else {
             return Ok(());
         };
-        let file = Dockerfile::parse(dockerfile);
+        let file = Dockerfile::parse_for_docker(dockerfile);
         let patterns = file.map_or_else(|_| vec![String::new()], |file| file.context_patterns());
         self.add_matches(&real, ignore, &patterns)
     }
 
     /// Notes the images that a Dockerfile starts from or copies from.
     pub fn add_images(&mut self, dockerfile: &str, arguments: Variables, is_pulled: bool) {
-        let images = Dockerfile::parse(dockerfile)
+        let images = Dockerfile::parse_for_docker(dockerfile)
             .and_then(|file| Ok(Scope::global(&file, arguments)?.images_of(&file)));
         match images {
             Ok(images) if is_pulled => self.pulled_images.extend(images),
