@@ -1,6 +1,7 @@
 //! `fpagent image build`: reads a Dockerfile or a Compose project and its options, and runs the build engine.
 
 mod compose;
+mod exclusions;
 mod for_packages;
 mod sources;
 

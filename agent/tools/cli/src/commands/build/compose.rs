@@ -27,7 +27,10 @@ use self::{
     loader::Loader,
     variables::Shell,
 };
-use super::sources::{Exclusions, Sources, clean, relative};
+use super::{
+    exclusions::Exclusions,
+    sources::{Sources, clean, relative},
+};
 use crate::args::build::BuildArgs;
 
 /// The pull policies with which an image comes from the user's Docker, if that has it.

@@ -15,8 +15,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{
-    compose::{self, Selection},
-    sources::{Exclusions, Sources},
+    compose::{self, Found, Selection},
+    exclusions::Exclusions,
+    sources::Sources,
 };
 
 /// Where the guest has a project without a directory.
@@ -38,20 +39,28 @@ struct Request {
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 enum Kind {
-    Dockerfile {
-        /// If empty, `file` has it.
-        text: String,
-        file: PathBuf,
-        arguments: Variables,
-    },
-    Compose {
-        files: Vec<String>,
-        profiles: Vec<String>,
-        environment: Variables,
-        added_files: BTreeMap<PathBuf, String>,
-        guest_paths: Vec<PathBuf>,
-        whole_folder: bool,
-    },
+    Dockerfile(DockerfileRequest),
+    Compose(ComposeRequest),
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct DockerfileRequest {
+    /// If empty, `file` has it.
+    text: String,
+    file: PathBuf,
+    arguments: Variables,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ComposeRequest {
+    files: Vec<String>,
+    profiles: Vec<String>,
+    environment: Variables,
+    added_files: BTreeMap<PathBuf, String>,
+    guest_paths: Vec<PathBuf>,
+    whole_folder: bool,
 }
 
 #[derive(Default, Serialize)]
@@ -80,54 +89,13 @@ pub(in crate::commands) fn read_project() -> Result<(), Failure> {
     answer.folder_name = folder.file_name().unwrap_or_default().display().to_string();
     let mut sources = Sources::new(folder, Exclusions::patterns(&request.exclude)?);
 
+    let own_folder = request.folder.as_deref();
     match request.kind {
-        Kind::Dockerfile {
-            text,
-            file,
-            arguments,
-        } => {
-            let file = request
-                .folder
-                .as_ref()
-                .map_or(file.clone(), |folder| folder.join(&file));
-            answer.text = if text.is_empty() {
-                read_dockerfile(&file)?
-            } else {
-                text
-            };
-            sources.add_images(&answer.text, arguments, false);
-            if let Some(folder) = &request.folder {
-                let ignore = super::read_ignore(folder, &file)?;
-                sources.add_context("".as_ref(), &ignore, &answer.text)?;
-                // The node knows only this name. An empty file of another name must also replace it.
-                if !ignore.is_empty() || folder.join(".dockerignore").exists() {
-                    sources.add_text(".dockerignore".as_ref(), ignore);
-                }
-            }
-        }
-        Kind::Compose {
-            files,
-            profiles,
-            environment,
-            added_files,
-            guest_paths,
-            whole_folder,
-        } => {
-            sources.guest_paths = guest_paths;
-            for (path, text) in added_files {
-                sources.add_text(&path, text);
-            }
-            let selection = Selection {
-                working_folder: "",
-                files: &files,
-                profiles: &profiles,
-            };
-            let found = compose::add_project(&mut sources, environment, &selection)?;
+        Kind::Dockerfile(kind) => answer.text = add_dockerfile(&mut sources, own_folder, kind)?,
+        Kind::Compose(kind) => {
+            let found = add_compose(&mut sources, own_folder, kind)?;
             answer.variables = found.variables;
             answer.services = found.services;
-            if whole_folder && request.folder.is_some() {
-                sources.add_rest("".as_ref(), "")?;
-            }
         }
     }
 
@@ -140,17 +108,54 @@ pub(in crate::commands) fn read_project() -> Result<(), Failure> {
     serde_json::to_writer(io::stdout().lock(), &answer).map_err(refused)
 }
 
-fn read_dockerfile(file: &Path) -> Result<String, Failure> {
-    let missing = || {
-        about(
-            file.display(),
-            &Failure::refused("there is no such file", ""),
-        )
-    };
-    super::read(file)?.ok_or_else(missing)
+/// Returns the text of the Dockerfile.
+fn add_dockerfile(
+    sources: &mut Sources,
+    folder: Option<&Path>,
+    request: DockerfileRequest,
+) -> Result<String, Failure> {
+    let file = folder.unwrap_or("".as_ref()).join(&request.file);
+    let mut text = request.text;
+    if text.is_empty() {
+        let missing = Failure::refused("there is no such file", "");
+        text = super::read(&file)?.ok_or_else(|| about(file.display(), &missing))?;
+    }
+    sources.add_images(&text, request.arguments, false);
+
+    if let Some(folder) = folder {
+        let ignore = super::read_ignore(folder, &file)?;
+        sources.add_context("".as_ref(), &ignore, &text)?;
+        // The node reads only `.dockerignore`, so that file gets the rules that apply, even if there are none.
+        if !ignore.is_empty() || folder.join(".dockerignore").exists() {
+            sources.add_text(".dockerignore".as_ref(), ignore);
+        }
+    }
+    Ok(text)
 }
 
-/// Returns the digest.
+fn add_compose(
+    sources: &mut Sources,
+    folder: Option<&Path>,
+    request: ComposeRequest,
+) -> Result<Found, Failure> {
+    sources.guest_paths = request.guest_paths;
+    for (path, text) in request.added_files {
+        sources.add_text(&path, text);
+    }
+
+    let selection = Selection {
+        working_folder: "",
+        files: &request.files,
+        profiles: &request.profiles,
+    };
+    let found = compose::add_project(sources, request.environment, &selection)?;
+    if request.whole_folder && folder.is_some() {
+        sources.add_rest("".as_ref(), "")?;
+    }
+    Ok(found)
+}
+
+/// Writes the archive, if one is wanted, and returns [`Answer::digest`].
 fn pack(sources: &mut Sources, archive: Option<&Path>) -> Result<String, Failure> {
     let scratch = Scratch::new()?;
     let Some(archive) = archive else {

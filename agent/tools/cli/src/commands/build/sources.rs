@@ -16,8 +16,8 @@ use container::{
     dockerfile::{Dockerfile, Scope, Variables, absolute},
     scratch::Scratch,
 };
-use glob::{MatchOptions, Pattern};
 
+use super::exclusions::Exclusions;
 use crate::text;
 
 /// These paths, and all above and below them, describe the machine on which Docker runs. They are never copied.
@@ -26,33 +26,6 @@ const OF_GUEST: &str = "/bin /boot /dev /etc/docker /etc/forkypig /etc/hostname 
     /usr/lib/x86_64-linux-gnu /usr/libexec /usr/sbin /var/lib/docker /var/log/journal /var/run";
 /// As in Linux.
 const MAX_LINKS: usize = 40;
-
-/// The files that stay on this computer.
-#[derive(Default)]
-pub enum Exclusions {
-    #[default]
-    None,
-    /// A tree in the project's folder brings only these paths along.
-    AllBut(BTreeSet<PathBuf>),
-    Patterns(Vec<Pattern>),
-}
-
-impl Exclusions {
-    /// As in Python's `Path.match`, a relative pattern matches the end of a path, and `**` means `*`.
-    pub fn patterns(texts: &[String]) -> Result<Self, Failure> {
-        let patterns = texts.iter().map(|text| {
-            let parts = Path::new(text)
-                .components()
-                .filter(|part| *part != Component::CurDir);
-            let plain = PathBuf::from_iter(parts)
-                .to_string_lossy()
-                .replace("**", "*");
-            let pattern = Pattern::new(&Path::new("**").join(plain).to_string_lossy());
-            pattern.map_err(|error| about(text, &refused(error)))
-        });
-        patterns.collect::<Result<_, _>>().map(Self::Patterns)
-    }
-}
 
 /// Takes paths that are absolute, or relative to `folder`.
 #[derive(Default)]
@@ -175,7 +148,10 @@ impl Sources {
     ) -> Result<(), Failure> {
         let in_folder = |error| about(folder.display(), &refused(error));
         let context = Context::new(folder, ignore).map_err(in_folder)?;
-        let is_excluded = |path: &Path| self.is_excluded(&folder.join(path));
+        let is_excluded = |path: &Path| {
+            self.exclusions
+                .is_left_out(&self.folder, &folder.join(path))
+        };
 
         // The build itself reports a pattern that matches nothing.
         let mut matches = Vec::new();
@@ -226,44 +202,15 @@ impl Sources {
                 eprintln!("warning: {:?} does not exist", self.absolute(path));
             } else if !real.metadata()?.is_dir() && !real.is_file() {
                 return Err(io::Error::other("only files and directories can be copied"));
-            } else if !real.ancestors().any(|part| self.matches_pattern(part)) {
+            } else if !real
+                .ancestors()
+                .any(|part| self.exclusions.is_forbidden(&self.folder, part))
+            {
                 return Ok(Some(real));
             }
         }
         self.absent.push(path.to_string_lossy().into_owned());
         Ok(None)
-    }
-
-    fn is_excluded(&self, path: &Path) -> bool {
-        match (&self.exclusions, path.strip_prefix(&self.folder)) {
-            (Exclusions::AllBut(only), Ok(inside)) => {
-                inside.file_name().is_some() && !only.contains(inside)
-            }
-            _ => self.matches_pattern(path),
-        }
-    }
-
-    /// The folder and those above it never match.
-    fn matches_pattern(&self, path: &Path) -> bool {
-        let Exclusions::Patterns(patterns) = &self.exclusions else {
-            return false;
-        };
-        let options = MatchOptions {
-            require_literal_separator: true,
-            ..MatchOptions::new()
-        };
-        let matches = |pattern: &Pattern| {
-            let is_absolute = pattern.as_str().starts_with('/');
-            pattern.matches_path_with(
-                if is_absolute {
-                    path
-                } else {
-                    relative(&self.folder, path)
-                },
-                options,
-            )
-        };
-        !self.folder.starts_with(path) && patterns.iter().any(matches)
     }
 
     /// Adds the links in a path, and returns their end. `None` if that belongs to the guest.
