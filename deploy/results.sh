@@ -18,7 +18,7 @@ hash_code() (
     {
         for program in "${programs[@]}"; do sha256sum <"$(command -v "$program")"; done
         git ls-files -z --cached --others --exclude-standard 2>/dev/null | LC_ALL=C sort -zu |
-            xargs -0r sha256sum -- 2>/dev/null | grep . || echo "$EPOCHREALTIME"
+            xargs -0r sha256sum -- 2>/dev/null | grep . || echo "$HOSTNAME $$ $FP_BEGUN"
     } | sha256sum | cut -c 1-16
 )
 

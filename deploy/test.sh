@@ -288,12 +288,13 @@ run() { # NEXTEST_ARGUMENT...
 # Runs this machine's share of the tests that FILTER selects, except those that have passed.
 run_open() { # MESSAGE FILTER
     local program name filters=()
-    nextest list --message-format oneline -E "$2" | own_share >"$work/selected" || return
+    nextest list --message-format oneline -E "$2" | grep . >"$work/listed" || { say "no test matches $2"; return 1; }
+    own_share <"$work/listed" >"$work/selected" || return
     case $mode in
         status) describe_tests <"$work/selected" >>"$work/status"; return ;;
         again) record_tests open <"$work/selected" ;;
     esac
-    open_tests <"$work/selected" >"$work/open"
+    open_tests <"$work/selected" >"$work/open" || return
     while read -r program name; do filters+=(-E "binary_id(=$program) and test(=$name)"); done <"$work/open"
 
     say "$1"

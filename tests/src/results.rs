@@ -7,7 +7,7 @@ use crate::repository;
 /// `attempt NAME COMMAND...` runs a test, and `states` prints those of the tests a, b and c.
 const PRELUDE: &str = r#"
 set -euo pipefail
-repo=$PWD
+repo=$PWD FP_BEGUN=0
 die() { echo "$*"; exit 1; }
 say() { :; }
 has_kvm() { false; }
