@@ -8,6 +8,7 @@ use std::{
 
 use crate::{
     command::{EvictionGround, Holding},
+    features::RELEASE_0_9,
     ids::{ImageId, NodeId, SnapshotId},
     model::{Ha, Image, Life, OperationState, Snapshot, State, Vm, VmSpec},
 };
@@ -360,7 +361,7 @@ impl<'a> Retention<'a> {
 
         let mut after = Vec::new();
         for snapshot in self.dependents_of(object) {
-            if !snapshot.is_build_cache() || !snapshot.nodes.iter().eq([&self.node]) {
+            if !self.can_only_be_deleted(snapshot) {
                 return Err(Retained::Snapshot);
             }
             after.push(snapshot.id);
@@ -369,6 +370,16 @@ impl<'a> Retention<'a> {
             ground: EvictionGround::BuildCache(life),
             after,
         })
+    }
+
+    /// True if an eviction of this snapshot deletes it. A cache that must exist can instead leave the node for the bucket,
+    /// and then still needs its parent and its images.
+    fn can_only_be_deleted(&self, snapshot: &Snapshot) -> bool {
+        let object = Holding::Snapshot(snapshot.id);
+        snapshot.is_build_cache()
+            && snapshot.nodes.iter().eq([&self.node])
+            && (!self.state.has_feature(RELEASE_0_9)
+                || self.deletion(object, snapshot.life).is_ok())
     }
 }
 

@@ -131,6 +131,22 @@ fn requested_copies_and_ready_forks_keep_a_copy() {
 }
 
 #[test]
+fn no_copy_stays_requested_of_a_removed_node() {
+    let mut held = Held::on_both_nodes();
+    held.world.ok(SetImageCopies {
+        image: "gold".into(),
+        nodes: [1, 2].into(),
+    });
+    held.world.ok(DeleteNode {
+        node: "n2".into(),
+        force: true,
+    });
+
+    let image = names::image(&held.world.state, &held.world.by, "gold").unwrap();
+    assert_eq!(image.copies, [1].into());
+}
+
+#[test]
 fn a_fork_keeps_the_copy_of_its_node() {
     let mut held = Held::on_both_nodes();
     let fork = held.world.fork_command(

@@ -11,6 +11,7 @@ mod events;
 mod eviction;
 mod family;
 mod forks;
+mod generated;
 mod groups;
 mod ha;
 mod isolation;

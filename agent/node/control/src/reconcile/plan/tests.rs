@@ -4,6 +4,7 @@ mod moves;
 mod news;
 mod operations;
 mod snapshots;
+mod steps;
 mod vm;
 
 use std::{collections::BTreeMap, sync::Arc};

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// Returns a snapshot of this node.
-fn snapshot(id: u128, safety: Safety) -> Snapshot {
+pub(super) fn snapshot(id: u128, safety: Safety) -> Snapshot {
     let report = CaptureReport {
         pause_us: 0,
         agent_pause_us: 0,
