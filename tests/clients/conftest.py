@@ -15,7 +15,7 @@ def template():
     """The snapshot `base`: Debian with E2B's default user, and web_server.py at port 8000."""
     if any(one["name"] == "base" for one in data("snapshot", "ls")["items"]):
         return
-    fp("vm", "create", "base", "--image", "debian", "--memory", "512M", "--node", "node1", "--wait", "--timeout", "5m")
+    fp("fork", "@warm-debian", "--name", "base", "--node", "node1", "--egress", "public")
     fp("cp", REPOSITORY / "tests/clients/web_server.py", "base:/")
     shell("base", "useradd -m -s /bin/bash user; git --version; setsid python3 /web_server.py >/dev/null 2>&1 &")
     fp("vm", "wait", "base", "--for", "port:8000")

@@ -1,4 +1,4 @@
-"""The cluster under test, which tests/src/gateway.rs starts. It has the images `tiny` and `debian`.
+"""The cluster under test, which tests/src/gateway.rs starts. It has `tiny` and the fixture `warm-debian`.
 
 FPAGENT is the program, FPAGENT_ADDR and FP_DATA_DIR belong to node1, and FP_GATEWAYS lists each node's HOST:PORT.
 FPAGENT_CLIENT is the client-only program.

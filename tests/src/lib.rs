@@ -15,6 +15,7 @@ pub mod containers;
 pub mod copies;
 pub mod early_fetches;
 pub mod failpoints;
+pub mod fixtures;
 pub mod fpagent;
 pub mod gateway;
 pub mod guests;

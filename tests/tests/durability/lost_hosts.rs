@@ -6,9 +6,9 @@ use anyhow::Context as _;
 use harness::{
     buckets::{Faults, TestBucket, sync},
     cluster::{Cluster, TIMEOUT},
+    fixtures::Fixture,
     gateway::Gateways,
     guests::amount,
-    image::Image,
     processes,
     soundness::items,
     task_images::fp,
@@ -23,11 +23,7 @@ struct Sleepers(NamedTempFile);
 impl Sleepers {
     fn pause(gateways: &Gateways) -> anyhow::Result<Self> {
         let cluster = &gateways.cluster;
-        cluster.import_image("debian", Image::Debian, "")?;
-        fp(
-            cluster,
-            "vm create base --image debian --memory 512M --node node1 --wait",
-        )?;
+        cluster.fork_fixture(Fixture::Debian, "--name base")?;
         fp(cluster, "snapshot create base base")?;
         fp(cluster, "vm rm --force base")?;
 

@@ -4,6 +4,7 @@ use std::{fs, thread};
 
 use harness::{
     cluster::{Cluster, TIMEOUT},
+    fixtures::Fixture,
     fpagent::{Answer, with_failpoints},
     gateway::Gateways,
     guests::{boot, shell},
@@ -351,7 +352,7 @@ fn plain_snapshots_are_bisected_and_undone_too() -> anyhow::Result<()> {
 #[test]
 fn a_dropped_table_is_found_among_200_steps_of_the_client_of_e2b() -> anyhow::Result<()> {
     let mut gateways = Gateways::start(3, &[])?;
-    gateways.cluster.import_image("debian", Image::Debian, "")?;
+    gateways.cluster.import_fixture(Fixture::Debian)?;
     gateways.pytest(&["test_checkpoints.py::test_200_steps"])?;
 
     let agents = &mut gateways.cluster.agents;

@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, fs, process::Command};
 use anyhow::Context as _;
 use harness::{
     cluster::Cluster,
+    fixtures::Fixture,
     guests::{amount, clock_offset, exec_with, published, put_script, ready, shell},
     image::Image,
     repository,
@@ -112,14 +113,13 @@ fn traits(cluster: &Cluster, through: usize, name: &str) -> anyhow::Result<Vec<S
 #[test]
 fn running_ssh_servers_show_the_keys_of_their_fork() -> anyhow::Result<()> {
     let cluster = Cluster::start(1)?;
-    cluster.import_image("debian", Image::Debian, "")?;
+    cluster.fork_fixture(Fixture::Debian, "--name v")?;
     let fp = |words: &str| {
         cluster
             .node(1)
             .fp(&Vec::from_iter(words.split(' ')))?
             .success()
     };
-    fp("vm create v --image debian --memory 512M --wait --timeout 5m")?;
 
     // The second server has a process namespace of its own, as in a container, and takes only one type of key.
     let start = "rm /etc/forkypig/ssh-host-keys; mkdir -p /run/sshd; cd /etc/ssh

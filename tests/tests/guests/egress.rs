@@ -5,11 +5,12 @@ use std::fs;
 use anyhow::{Context as _, ensure};
 use harness::{
     cluster::{Cluster, TIMEOUT, signal},
+    fixtures::Fixture,
     fpagent::Answer,
     guests::{Program, boot, shell},
     image::Image,
     internet::{Internet, LAN, LINK_LOCAL, OWN},
-    processes, repository, secrecy,
+    processes, secrecy,
     squid::Squid,
     users::Users,
     wait_for,
@@ -30,16 +31,6 @@ fn with_vm(nodes: usize, options: &[&str]) -> anyhow::Result<Internet> {
         &[("v", &[&["--node", "node1"], options].concat())],
     )?;
     Ok(internet)
-}
-
-/// Imports the container image with real clients as `real`.
-fn import_debian(cluster: &Cluster) -> anyhow::Result<()> {
-    let archive = repository().join(".local/image/container/debian.tar");
-    let import = format!(
-        "import real docker-archive:{} --timeout 10m",
-        archive.display()
-    );
-    harness::containers::image(cluster, &import)?.success()
 }
 
 /// Runs `fpagent WORDS` through the last node.
@@ -421,11 +412,7 @@ fn connections_are_bounded_and_use_the_upstream_proxy() -> anyhow::Result<()> {
 fn real_clients_install_packages_and_get_secrets_that_stay_outside() -> anyhow::Result<()> {
     let internet = Internet::start(2, &[])?;
     let cluster = &internet.cluster;
-    import_debian(cluster)?;
-    run(
-        cluster,
-        "vm create v --image real --memory 1G --node node1 --allow index.example:443 --wait --timeout 5m -- sleep infinity",
-    )?;
+    cluster.fork_fixture(Fixture::Clients, "--name v --allow index.example:443")?;
     run(
         cluster,
         &format!(
@@ -613,11 +600,7 @@ fn apt_pip_and_git_work_through_squid() -> anyhow::Result<()> {
     let cluster = &internet.cluster;
     harness::containers::script(cluster.folder(), DEBIAN_REPOSITORY)?;
 
-    import_debian(cluster)?;
-    run(
-        cluster,
-        "vm create v --image real --memory 1G --wait --timeout 5m -- sleep infinity",
-    )?;
+    cluster.fork_fixture(Fixture::Clients, "--name v --egress public")?;
     let trusted = internet.file("trusted.pem");
     run(cluster, &format!("cp {} v:/trusted.pem", trusted.display()))?;
 

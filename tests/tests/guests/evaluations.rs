@@ -1,7 +1,7 @@
 //! Compose projects, Harbor, Inspect and LangChain. The tests themselves are in `tests/clients/frameworks`.
 
 use anyhow::Context as _;
-use harness::{gateway::Gateways, image::Image, network::Namespace, repository};
+use harness::{fixtures::Fixture, gateway::Gateways, image::Image, network::Namespace, repository};
 
 /// Starts a cluster without a link out, in which the frameworks cannot reach their makers.
 fn start(nodes: usize) -> anyhow::Result<Gateways> {
@@ -58,7 +58,7 @@ fn the_commands_of_the_guide_work() -> anyhow::Result<()> {
 #[test]
 fn langchain_passes_its_own_suite_through_the_api_of_e2b() -> anyhow::Result<()> {
     let gateways = start(1)?;
-    gateways.cluster.import_image("debian", Image::Debian, "")?;
+    gateways.cluster.import_fixture(Fixture::Debian)?;
     pytest(&gateways, "test_langchain.py")
 }
 

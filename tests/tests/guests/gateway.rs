@@ -9,14 +9,14 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::TIMEOUT, containers::Registry, gateway::Gateways, guests::amount, image::Image,
+    cluster::TIMEOUT, containers::Registry, fixtures::Fixture, gateway::Gateways, guests::amount,
     wait_for,
 };
 
 fn with_debian() -> anyhow::Result<Gateways> {
     let gateways = Gateways::start(2, &[])?;
     gateways.cluster.import("tiny", "")?;
-    gateways.cluster.import_image("debian", Image::Debian, "")?;
+    gateways.cluster.import_fixture(Fixture::Debian)?;
     Ok(gateways)
 }
 

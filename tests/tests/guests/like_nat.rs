@@ -8,7 +8,9 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use harness::{containers, guests::Program, internet::Internet, network::Namespace, repository};
+use harness::{
+    fixtures::Fixture, guests::Program, internet::Internet, network::Namespace, repository,
+};
 
 const SCENARIOS: &str = include_str!("like_nat/scenarios.txt");
 const PEER: &str = include_str!("like_nat/peer.py");
@@ -191,16 +193,7 @@ fn configure(namespace: &Namespace, script: &str) -> anyhow::Result<()> {
 
 fn start_guest(internet: &Internet) -> anyhow::Result<Peer> {
     let cluster = &internet.cluster;
-    let archive = repository().join(".local/image/container/debian.tar");
-    let import = format!(
-        "import real docker-archive:{} --timeout 10m",
-        archive.display()
-    );
-    containers::image(cluster, &import)?.success()?;
-
-    let create = "vm create v --image real --memory 1G --wait --timeout 5m -- sleep infinity";
-    let create: Vec<_> = create.split(' ').collect();
-    cluster.node(1).fp(&create)?.success()?;
+    cluster.fork_fixture(Fixture::Clients, "--name v")?;
     Program::start(cluster, 1, "v", &[], &["python3", "-c", PEER]).map(Peer::Guest)
 }
 

@@ -1,6 +1,6 @@
 //! OpenSSH's own programs, with guests that have no SSH server.
 
-use harness::{cluster::Cluster, guests::boot, image::Image, pages::Page, users::Users};
+use harness::{cluster::Cluster, fixtures::Fixture, guests::boot, pages::Page, users::Users};
 
 /// Makes all programs use the settings of `ssh-config`. OpenSSH would ignore `$HOME`.
 const SETUP: &str = r#"
@@ -93,7 +93,6 @@ false
 #[test]
 fn rsync_and_git_reach_a_vm() -> anyhow::Result<()> {
     const SCRIPT: &str = r#"
-fpagent vm create v --image debian --memory 512M --wait --timeout 10m
 fpagent cp "$(command -v rsync)" v:/usr/local/bin/
 tar -chP $(ldd "$(command -v rsync)" | grep -o '/[^ ]*') | fpagent exec v -i -- tar -xP --skip-old-files
 
@@ -116,7 +115,7 @@ cmp tree/large clone/large
 "#;
 
     let cluster = Cluster::start(1)?;
-    cluster.import_image("debian", Image::Debian, "")?;
+    cluster.fork_fixture(Fixture::Debian, "--name v")?;
     Page::of(&format!("{SETUP}{SCRIPT}"))
         .run(&cluster)
         .map(drop)

@@ -5,8 +5,8 @@ use std::process::Command;
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT},
+    fixtures::Fixture,
     guests::ready,
-    image::Image,
     wait_for,
 };
 
@@ -32,14 +32,10 @@ const COMPILE_PIP: &str = "mkdir /tmp/tools; cd /tmp/tools; busybox unzip -q /wo
 fn git_pip_and_sqlite_lose_nothing_through_a_fork_a_pause_and_killed_agents() -> anyhow::Result<()>
 {
     let mut cluster = Cluster::start(2)?;
-    cluster.import_image("debian", Image::Debian, "")?;
     run(&cluster, "volume create work --node node2")?;
     upload(&cluster, "ledger.py", include_str!("ledger.py"))?.success()?;
     upload_pip(&cluster)?;
-    run(
-        &cluster,
-        "vm create a --image debian --memory 512M --node node1 --egress none --volume /work=work",
-    )?;
+    cluster.fork_fixture(Fixture::Debian, "--name a --volume /work=work")?;
     ready(&cluster, 1, "a")?;
 
     sh(&cluster, "a", COMPILE_PIP)?;

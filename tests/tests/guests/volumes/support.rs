@@ -5,9 +5,9 @@ use std::{fs, path::PathBuf};
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT},
+    fixtures::Fixture,
     fpagent::Answer,
     guests::{put_script, ready, shell},
-    image::Image,
     processes,
     space::json,
     wait_for,
@@ -314,15 +314,11 @@ pub fn python(cluster: &Cluster, vm: &str, statements: &str, expected: &str) -> 
     Ok(())
 }
 
-/// Boots the Debian guest `a` with the volume, and with the interpreter of [`python`].
+/// Starts the Debian guest `a` with the volume, and with the interpreter of [`python`].
 pub fn with_python() -> anyhow::Result<Cluster> {
     let cluster = Cluster::start(1)?;
-    cluster.import_image("debian", Image::Debian, "")?;
     run(&cluster, "volume create work")?;
-    run(
-        &cluster,
-        "vm create a --image debian --memory 512M --volume /work=work",
-    )?;
+    cluster.fork_fixture(Fixture::Debian, "--name a --volume /work=work")?;
     ready(&cluster, 1, "a")?;
     sh(&cluster, "a", "mkfifo /tmp/orders /tmp/status")?;
     start_script(&cluster, "a", "holder", INTERPRETER)?;
