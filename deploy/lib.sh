@@ -61,6 +61,15 @@ released_dir() {
     printf '%s\n' "${FP_RELEASED:-$directory}"
 }
 
+# Like find_fpagent, for tests. Also exports the agent with failpoints, which a binary in FPAGENT may lack.
+find_tested_agents() { # dev | checked
+    local profile=$1
+    [ -z "${FPAGENT:-}" ] || profile=dev
+    find_fpagent "${profile/#dev/built}"
+    FP_TEST_FAILPOINTS_AGENT=${FP_TEST_FAILPOINTS_AGENT:-$(profile_dir "$profile")/fpagent}
+    export FP_TEST_FAILPOINTS_AGENT
+}
+
 profile_dir() { # PROFILE
     printf '%s/%s\n' "$(target_dir)" "${1/#dev/debug}"
 }
@@ -72,13 +81,13 @@ cargo_build() ( # PROFILE [CARGO_OPTION...]
     # Huge pages save the compiler most of its page faults.
     export MALLOC_CONF=${MALLOC_CONF:-thp:always,metadata_thp:always}
 
-    if [ "$1" != dev ]; then
+    if [ "$1" != dev ] && [ "$1" != checked ]; then
         # A package has its own copies of the compression libraries, and no features for tests.
         LZMA_API_STATIC=1 exec cargo build --no-default-features --profile "$@" >&2
     fi
-    cargo build "${@:2}" >&2 || exit
+    cargo build --profile "$@" >&2 || exit
     # Helpers run it as other users, also if Cargo has built it under a private umask.
-    [ ! -e "$(profile_dir dev)/fpagent" ] || chmod a+rx "$(profile_dir dev)/fpagent"
+    [ ! -e "$(profile_dir "$1")/fpagent" ] || chmod a+rx "$(profile_dir "$1")/fpagent"
 )
 
 # Succeeds if this process has a capability.

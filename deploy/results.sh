@@ -7,6 +7,8 @@
 # shellcheck shell=bash disable=SC2154
 
 results=$(realpath -m "${FP_RESULTS:-$repo/.local/results}")
+# The last pass of each slow test, for clones that have no results yet. deploy/save-durations.sh writes it.
+durations=$repo/.config/durations
 share=${FP_SHARE:-1/1}
 [[ $share =~ ^([1-9][0-9]*)/([1-9][0-9]*)$ ]] && ((BASH_REMATCH[1] <= BASH_REMATCH[2])) ||
     die "FP_SHARE must name a part of the tests, such as 2/3"
@@ -17,8 +19,8 @@ hash_code() (
     cd "$repo" || exit
     {
         for program in "${programs[@]}"; do sha256sum <"$(command -v "$program")"; done
-        git ls-files -z --cached --others --exclude-standard 2>/dev/null | LC_ALL=C sort -zu |
-            xargs -0r sha256sum -- 2>/dev/null | grep . || echo "$HOSTNAME $$ $FP_BEGUN"
+        git ls-files -z --cached --others --exclude-standard -- . ':!.config/durations' 2>/dev/null |
+            LC_ALL=C sort -zu | xargs -0r sha256sum -- 2>/dev/null | grep . || echo "$HOSTNAME $$ $FP_BEGUN"
     } | sha256sum | cut -c 1-16
 )
 
@@ -66,6 +68,12 @@ discard_results() { # REASON
 # Call this at the end of a run.
 end_results() { [ "$(hash_code)" = "$code" ] || discard_results "the sources have changed meanwhile"; }
 
+# Prints the lines of all runs, oldest first. The saved durations come first, as passes of an unknown code.
+all_results() {
+    [ ! -e "$durations" ] || awk -F '\t' -v OFS='\t' '!/^#/ { print 0, "passed", $1, "-", $2, $3, $4 }' "$durations"
+    sort -s -n -- "$results"/*.tsv
+}
+
 # Reads names of tests. Prints each test and each of its cases of pytest, with its state, the commit and the seconds of its
 # last pass. The states are the outcomes with this code, `earlier` and `never`.
 describe_tests() {
@@ -86,7 +94,7 @@ describe_tests() {
             show($0)
             count = split(cases[$0], names, "\t")
             for (i = 2; i <= count; i++) show(names[i])
-        }' <(sort -s -n -- "$results"/*.tsv) -
+        }' <(all_results) -
 }
 
 # Reads names of tests, and prints those of this machine's share. Only the name decides, because machines may skip different tests.
@@ -109,4 +117,14 @@ report_tests() {
                 count["passed"], count["failed"], count["open"], count["earlier"], count["never"]
             exit count["passed"] != NR
         }'
+}
+
+# Adds the last pass of each test to the saved durations, unless it took less than two seconds.
+save_durations() {
+    local lines
+    lines=$(all_results | awk -F '\t' -v OFS='\t' '
+        NF == 7 && $2 == "passed" && !index($7, " > ") { last[$6, $7] = sprintf("%.0f", $3) OFS $5 OFS $6 OFS $7 }
+        END { for (test in last) if (last[test] + 0 >= 2) print last[test] }' | LC_ALL=C sort -t $'\t' -k 3,3 -k 1,1nr -k 4)
+    printf '%s\n' '# Seconds, commit, setting and name of the last pass of each slow test. Written by deploy/save-durations.sh.' \
+        "$lines" >"$durations"
 }

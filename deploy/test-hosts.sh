@@ -69,9 +69,10 @@ Commands:
            QEMU_OPTIONs are added to the command line of the emulated host
 
 Environment:
-  FPAGENT   the agent's program to test (default: target/debug/fpagent, brought up to date)
+  FPAGENT   the agent's program to test (default: target/debug/fpagent, and target/checked/fpagent for
+            `default`, brought up to date)
   FP_TEST_FAILPOINTS_AGENT
-            the agent for the tests of `default` that need failpoints (default: target/debug/fpagent)
+            the agent for the tests of `default` that need failpoints (default: the build)
   FP_HOSTS  the number of emulated hosts for `default`
 USAGE
 }
@@ -187,7 +188,8 @@ case $what:$# in
 esac
 
 [ "$what" != default ] || begin_results
-find_fpagent
+# An emulated host needs almost twice as long with an agent that is not optimized.
+if [ "$what" = default ] && [ "${1:-}" != --status ]; then find_tested_agents checked; else find_fpagent; fi
 "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny"
 
 # Runs a script of deploy/host in an emulated host, with the agent, the tiny image and what else is in $work/in.

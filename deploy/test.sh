@@ -79,7 +79,8 @@ These environment variables say how much the tests do:
   FP_FUZZ_SECONDS           0    1800  seconds of fuzzing (deploy/fuzz.sh)
 
 Other environment variables:
-  FPAGENT          the agent's program to test (default: target/debug/fpagent, built with debug assertions)
+  FPAGENT          the agent's program to test (default: target/debug/fpagent; for --all and --full without
+                   NEXTEST_ARGUMENTs, the optimized target/checked/fpagent. Both have debug assertions)
   FPAGENT_CLIENT   the client-only program to test (default: target/debug/fpagent-client)
   FP_SEED          seed of the tests' random numbers (default: 1; with --full, a random one, which the
                    script prints)
@@ -209,9 +210,8 @@ if [ "$size" = fast ]; then
     cargo nextest run "${packages[@]}" --lib --bins --test-threads $threads "$@"
     exit
 fi
-find_fpagent built
-FP_TEST_FAILPOINTS_AGENT=$(target_dir)/debug/fpagent
-export FP_TEST_FAILPOINTS_AGENT
+# Only a long run repays the build of an optimized agent.
+if is_complete && [ $# = 0 ] && [ "$mode" != status ]; then find_tested_agents checked; else find_tested_agents dev; fi
 if [ "$size" = full ] && [ "$mode" != status ]; then "$repo/deploy/fuzz.sh" --time "$FP_FUZZ_SECONDS"; fi
 # The path must be short, because it contains sockets, whose paths are limited to 107 bytes. Guests run as other users
 # and must be able to reach their files in it. /tmp may be in memory, unlike a real data directory.
@@ -285,6 +285,22 @@ run() { # NEXTEST_ARGUMENT...
     nextest run --config "target.'cfg(unix)'.runner = ['$repo/deploy/record']" --test-threads $threads "$@"
 }
 
+# Reads the output of describe_tests, and prints settings with which nextest starts the longest tests first.
+priorities() {
+    awk -F '\t' '
+        function override(filter, priority) { printf "[[profile.default.overrides]]\nfilter = \"%s\"\npriority = %d\n", filter, priority }
+        $3 + 0 >= 2 && split($4, words, " ") == 2 {
+            priority = $3 < 2500 ? int(2 * sqrt($3)) : 100
+            tests[priority] = tests[priority] " or test(=" words[2] ")"
+        }
+        END {
+            for (priority in tests) override("none()" tests[priority], priority)
+            # Without a duration, these count as 25 s.
+            override("kind(test) and package(/^fp-(tests|qemu|test-guest)$/) or binary(=seeds) or binary(=cli)", 10)
+            override("package(fp-tests)", 1)
+        }'
+}
+
 # Runs this machine's share of the tests that FILTER selects, except those that have passed.
 run_open() { # MESSAGE FILTER
     local program name filters=()
@@ -300,7 +316,8 @@ run_open() { # MESSAGE FILTER
     say "$1"
     cmp -s "$work/selected" "$work/open" ||
         say "skipped $(($(wc -l <"$work/selected") - $(wc -l <"$work/open"))) tests that have passed with this code; --again runs them"
-    [ ! -s "$work/open" ] || run "${filters[@]}"
+    describe_tests <"$work/open" | priorities >"$work/priorities.toml"
+    [ ! -s "$work/open" ] || run --tool-config-file "forkypig:$work/priorities.toml" "${filters[@]}"
 }
 
 failed=0 failed_steps=()

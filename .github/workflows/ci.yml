@@ -67,8 +67,8 @@ jobs:
           - name: simulation
             command: >-
               deploy/deps.sh && export PATH="$HOME/.cargo/bin:$PATH" &&
-              cargo build --locked --profile simulation --package fp-simulation &&
-              target/simulation/simulation "$((NIGHT * 1000000))" --search 1h
+              cargo build --locked --profile checked --package fp-simulation &&
+              target/checked/simulation "$((NIGHT * 1000000))" --search 1h
           - name: fuzzing
             command: deploy/deps.sh && deploy/fuzz.sh --time 3600s
     steps:

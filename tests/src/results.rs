@@ -65,4 +65,16 @@ fn a_run_repeats_only_what_has_not_passed_with_its_code() {
         "passed open open passed"
     );
     assert_eq!(run("", "open"), "b c");
+
+    // Saving the durations changes no result. A new clone knows them, but skips no test.
+    assert_eq!(
+        run(
+            "mkdir .config",
+            "record_tests passed 90 <<<b; save_durations; open"
+        ),
+        "c"
+    );
+    assert_eq!(run("", "open"), "c");
+    assert_eq!(run("rm -r .local", "states"), "never earlier never");
+    assert_eq!(run("", "describe_tests <<<b | cut -f 3"), "90");
 }
