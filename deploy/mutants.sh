@@ -43,7 +43,6 @@ if [ ! -x "$home/bin/cargo-mutants" ]; then
     CARGO_PROFILE_RELEASE_OPT_LEVEL=0 cargo install --quiet --locked --root "$home" cargo-mutants@27.1.0
 fi
 
-# The mutants are built in a copy of the sources. The two tests of random commands would take longer than all the others.
-CARGO_INCREMENTAL=1 PROPTEST_RNG_SEED=1 PROPTEST_MAX_SHRINK_ITERS=0 PROPTEST_DISABLE_FAILURE_PERSISTENCE=1 \
-    "$home/bin/cargo-mutants" mutants --workspace --gitignore=true --test-tool nextest --output "$home" "${selection[@]}" "${@:2}" \
-    -- --lib --fail-fast -E 'not test(/^tests::properties::/)'
+# The mutants are built in a copy of the sources.
+CARGO_INCREMENTAL=1 NEXTEST_PROFILE=mutants PROPTEST_RNG_SEED=1 PROPTEST_MAX_SHRINK_ITERS=0 PROPTEST_DISABLE_FAILURE_PERSISTENCE=1 \
+    "$home/bin/cargo-mutants" mutants --workspace --gitignore=true --test-tool nextest --output "$home" "${selection[@]}" "${@:2}" -- --lib

@@ -6,8 +6,10 @@ use std::{fs, path::PathBuf};
 use crate::repository;
 
 /// Folders of the tests whose modules the filters name.
-const PROGRAMS: [&str; 11] = [
+const PROGRAMS: [&str; 13] = [
+    "agent/node/control/src",
     "agent/tools/apply/tests/like_git",
+    "domain/src",
     "guest/fpguest/src",
     "qemu/src",
     "qemu/tests/engine",
