@@ -8,13 +8,19 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glob::Pattern;
+use glob::{MatchOptions, Pattern};
 use tar::EntryType;
 
 use crate::{
-    archive::{self, about, inside, invalid},
-    ignore::{Ignore, MATCHING, pattern},
+    archive::{self, about, clamped, inside, invalid},
+    ignore::Ignore,
     scratch::Scratch,
+};
+
+const MATCHING: MatchOptions = MatchOptions {
+    case_sensitive: true,
+    require_literal_separator: true,
+    require_literal_leading_dot: false,
 };
 
 /// The folder of a build. All paths are relative to it.
@@ -215,6 +221,21 @@ fn real_path(path: &Path) -> io::Result<PathBuf> {
         }
     }
     path.canonicalize()
+}
+
+/// Converts a source of `COPY`.
+fn pattern(text: &str) -> io::Result<Pattern> {
+    let text = clamped(text.as_ref()).to_string_lossy().replace("[^", "[!");
+    // The library accepts `**` only as a whole name.
+    let names: Vec<_> = text
+        .split('/')
+        .map(|name| match name.strip_prefix("**") {
+            Some("") => name.to_owned(),
+            Some(rest) => format!("**/*{}", rest.replace("**", "*")),
+            None => name.replace("**", "*"),
+        })
+        .collect();
+    Pattern::new(&names.join("/")).map_err(io::Error::other)
 }
 
 #[cfg(test)]

@@ -2,15 +2,9 @@
 
 use std::{io, path::Path};
 
-use glob::{MatchOptions, Pattern};
+use regex::{Regex, escape};
 
 use crate::archive::{clamped, inside};
-
-pub(crate) const MATCHING: MatchOptions = MatchOptions {
-    case_sensitive: true,
-    require_literal_separator: true,
-    require_literal_leading_dot: false,
-};
 
 /// Rules that leave files out.
 #[derive(Debug)]
@@ -18,7 +12,9 @@ pub struct Ignore(Vec<Rule>);
 
 #[derive(Debug)]
 struct Rule {
-    pattern: Pattern,
+    /// Without `.`, `..` and a leading `/`.
+    pattern: String,
+    regex: Regex,
     /// False for a line that begins with `!`.
     ignores: bool,
 }
@@ -30,19 +26,21 @@ impl Ignore {
         for line in lines.into_iter().map(str::trim) {
             let exception = line.strip_prefix('!');
             let text = exception.unwrap_or(line).trim();
-            // A pattern that leaves the folder matches nothing in it.
-            if text.is_empty() || line.starts_with('#') || inside(text.as_ref()).is_err() {
+            // A relative pattern that leaves the folder matches nothing in it.
+            let leaves = !text.starts_with('/') && inside(text.as_ref()).is_err();
+            if text.is_empty() || line.starts_with('#') || leaves {
                 continue;
             }
 
-            let text = without_backslashes(text);
-            for text in across_folders(&text).iter().chain([&text]) {
-                rules.push(Rule {
-                    pattern: pattern(text)
-                        .map_err(|error| io::Error::other(format!("{line:?}: {error}")))?,
-                    ignores: exception.is_none(),
-                });
-            }
+            let pattern = clamped(text.as_ref()).to_string_lossy().into_owned();
+            let regex = Regex::new(&expression(&pattern)).map_err(|_| {
+                io::Error::other(format!("{line:?} has an invalid range in brackets"))
+            })?;
+            rules.push(Rule {
+                pattern,
+                regex,
+                ignores: exception.is_none(),
+            });
         }
         Ok(Self(rules))
     }
@@ -51,7 +49,7 @@ impl Ignore {
     pub(crate) fn ignores(&self, path: &Path) -> bool {
         let last = self.0.iter().rfind(|rule| {
             let mut named = path.ancestors().filter(|path| path.file_name().is_some());
-            named.any(|path| rule.pattern.matches_with(&path.to_string_lossy(), MATCHING))
+            named.any(|path| rule.regex.is_match(&path.to_string_lossy()))
         });
         last.is_some_and(|rule| rule.ignores)
     }
@@ -65,39 +63,38 @@ impl Ignore {
     }
 }
 
-/// Docker escapes a character with a backslash, and the library with brackets.
-fn without_backslashes(text: &str) -> String {
-    let mut result = String::new();
-    let mut letters = text.chars();
+/// Translates a pattern into a regular expression with the meaning that it has in Docker.
+fn expression(pattern: &str) -> String {
+    // Before plain text, a leading `**` also matches the start of a name, as in `**.log`.
+    if let Some(end) = pattern.strip_prefix("**")
+        && !end.starts_with('/')
+        && !end.contains(['*', '?', '[', ']', '\\'])
+    {
+        return format!("{}$", escape(end));
+    }
+
+    let literal = |letter: char| escape(&letter.to_string());
+    let mut expression = String::from("(?s)^");
+    let mut letters = pattern.chars().peekable();
+    let mut is_in_brackets = false;
     while let Some(letter) = letters.next() {
-        match letter {
-            '\\' => result += &Pattern::escape(&letters.next().unwrap_or(letter).to_string()),
-            _ => result.push(letter),
+        match (letter, is_in_brackets) {
+            ('\\', _) => expression += &literal(letters.next().unwrap_or(letter)),
+            ('*', false) if letters.next_if_eq(&'*').is_some() => {
+                letters.next_if_eq(&'/');
+                expression += letters.peek().map_or(".*", |_| "(.*/)?");
+            }
+            ('*', false) => expression += "[^/]*",
+            ('?', false) => expression += "[^/]",
+            ('[', false) | (']', true) => {
+                is_in_brackets = !is_in_brackets;
+                expression.push(letter);
+            }
+            ('^' | '-', true) => expression.push(letter),
+            _ => expression += &literal(letter),
         }
     }
-    result
-}
-
-/// In Docker, `a**b` also matches `a/x/b`. Returns the pattern for such paths, if a `**` follows a part of a name.
-fn across_folders(text: &str) -> Option<String> {
-    let mut stars = text.match_indices("**").map(|(at, _)| text.split_at(at));
-    let (start, rest) = stars.find(|(start, _)| !start.is_empty() && !start.ends_with('/'))?;
-    Some(format!("{start}*/**/{}", &rest[2..]))
-}
-
-/// Converts a pattern of Docker.
-pub(crate) fn pattern(text: &str) -> io::Result<Pattern> {
-    let text = clamped(text.as_ref()).to_string_lossy().replace("[^", "[!");
-    // The library accepts `**` only as a whole name.
-    let names: Vec<_> = text
-        .split('/')
-        .map(|name| match name.strip_prefix("**") {
-            Some("") => name.to_owned(),
-            Some(rest) => format!("**/*{}", rest.replace("**", "*")),
-            None => name.replace("**", "*"),
-        })
-        .collect();
-    Pattern::new(&names.join("/")).map_err(io::Error::other)
+    expression + "$"
 }
 
 #[cfg(test)]
@@ -113,10 +110,24 @@ mod tests {
             ("s**/*.key", "src/sub/deep.key", "other/deep.key"),
             ("src**key", "src/sub/key", "other/key"),
             ("s**", "src/a", "other"),
+            ("a**b**c", "a/x/b/y/c", "a/x/c"),
+            ("a**/b", "ab", "axb"),
+            ("a***", "a/b", "b"),
+            ("**.log", "a/b.log", "a/blog"),
+            ("**/a", "a", "b/ca"),
+            ("a/**", "a/b/c", "a"),
+            ("a?.(c)", "ab.(c)", "a/.(c)"),
+            (r"[a\-c]x", "-x", "bx"),
+            (r"[\]]x", "]x", "x"),
+            (r"[\*\?]x", "*x", "ax"),
+            ("[^a-c]x", "dx", "bx"),
+            ("[!a]x", "ax", "bx"),
+            ("/../.env", ".env", "env"),
         ] {
             let ignore = Ignore::new([line]).unwrap();
             assert!(ignore.ignores(ignored.as_ref()), "{line}");
             assert!(!ignore.ignores(kept.as_ref()), "{line}");
         }
+        assert!(Ignore::new(["[a"]).is_err());
     }
 }

@@ -76,6 +76,13 @@ impl Fields {
 }
 
 impl Mount {
+    /// Returns the stage or image that the option's value names.
+    pub(super) fn origin(text: &str) -> Option<String> {
+        Fields::parse(text)
+            .take("from")
+            .filter(|from| !from.is_empty())
+    }
+
     /// Parses the option's value. Returns `None` for an SSH agent that the command can do without.
     pub(super) fn parse(text: &str) -> Result<Option<Self>, Problem> {
         let mut fields = Fields::parse(text);

@@ -89,18 +89,21 @@ impl Scope {
         Ok(scope)
     }
 
-    /// Returns the images that the stages of `file` start from or copy from. Leaves out what has an error.
+    /// Returns the images that the stages of `file` start from, copy from or mount. Leaves out what has an error.
     pub fn images_of(&self, file: &Dockerfile) -> Vec<String> {
         let mut images = Vec::new();
         for (index, stage) in file.stages.iter().enumerate() {
             let mut names = Vec::from_iter(self.base_of(stage));
             for instruction in &stage.instructions {
-                if let InstructionKind::Copy(Transfer {
-                    from: Some(from), ..
-                }) = &instruction.kind
-                {
-                    names.extend(self.word(from));
-                }
+                let sources = match &instruction.kind {
+                    InstructionKind::Copy(copy) => Vec::from_iter(copy.from.clone()),
+                    InstructionKind::Run { mounts, .. } => mounts
+                        .iter()
+                        .filter_map(|mount| Mount::origin(mount))
+                        .collect(),
+                    _ => continue,
+                };
+                names.extend(sources.iter().flat_map(|source| self.word(source)));
             }
 
             let is_stage =

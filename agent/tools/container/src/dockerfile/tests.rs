@@ -267,3 +267,11 @@ fn a_file_for_docker_names_its_images_and_sources_despite_options_that_we_lack()
     assert_eq!(global.images_of(&file), ["base"]);
     assert_eq!(file.context_patterns(), ["a"]);
 }
+
+#[test]
+fn the_images_include_those_that_are_copied_from_and_mounted() {
+    let text = "FROM base AS first\nFROM scratch\nCOPY --from=copied a /\nRUN --mount=from=first,dst=/a --mount=from=mounted,dst=/b true";
+    let file = Dockerfile::parse(text).unwrap();
+    let global = Scope::global(&file, Variables::new()).unwrap();
+    assert_eq!(global.images_of(&file), ["base", "copied", "mounted"]);
+}
