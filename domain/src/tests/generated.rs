@@ -88,19 +88,24 @@ fn cluster(dice: &mut Dice) -> State {
         Arc::make_mut(node).schedulable = dice.chance(80);
     }
 
-    state.bucket = dice.chance(80).then(|| Bucket {
-        settings: Arc::new(BucketSettings {
-            is_read_only: dice.chance(15),
-            ..BucketSettings::default()
-        }),
+    state.bucket = dice.chance(80).then(own_bucket);
+    if let Some(bucket) = &mut state.bucket {
+        Arc::make_mut(&mut bucket.settings).is_read_only = dice.chance(15);
+        bucket.backups.is_adopted = dice.chance(85);
+    }
+    state
+}
+
+fn own_bucket() -> Bucket {
+    Bucket {
+        settings: Default::default(),
         files: Default::default(),
         uploads: Default::default(),
         backups: Backups {
-            is_adopted: dice.chance(85),
+            is_adopted: true,
             ..Backups::default()
         },
-    });
-    state
+    }
 }
 
 fn after(state: &State, command: impl Into<Command>) -> Result<State, Rejection> {

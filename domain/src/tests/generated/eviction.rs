@@ -465,6 +465,56 @@ fn change(dice: &mut Dice) -> (State, State) {
     (before, now)
 }
 
+#[test]
+fn a_step_that_leaves_for_the_bucket_keeps_its_image() {
+    let mut state = PROTOTYPES.cluster.clone();
+    state.bucket = Some(own_bucket());
+    let image = Image {
+        name: BUILD_PREFIX.into(),
+        cmdline: BUILD_MARK.into(),
+        is_in_bucket: true,
+        ..PROTOTYPES.image.clone()
+    };
+    let step = Snapshot {
+        name: Some(BUILD_PREFIX.into()),
+        life: STEP_LIFE,
+        nodes: [HERE].into(),
+        is_in_bucket: true,
+        ..PROTOTYPES.snapshot.clone()
+    };
+    let map = Map {
+        snapshot: step.id,
+        ..PROTOTYPES.map.clone()
+    };
+    let evictions = [
+        (Holding::Snapshot(step.id), EvictionGround::InBucket),
+        (
+            Holding::Image(image.id),
+            EvictionGround::BuildCache(Life::Unbounded),
+        ),
+    ];
+    let evict = Evict {
+        node: HERE,
+        evictions: evictions
+            .map(|(object, ground)| Eviction { object, ground })
+            .into(),
+    };
+    state.images.insert(image.id, Arc::new(image));
+    state.snapshots.insert(step.id, Arc::new(step));
+    state.maps.insert(map.id, Arc::new(map));
+    let keeps_image = |state: &State| {
+        after(state, evict.clone())
+            .unwrap()
+            .images
+            .contains_key(&PROTOTYPES.image.id)
+    };
+
+    assert!(keeps_image(&state));
+    // Beside nodes of 0.8.0, all must apply the entry in the same way.
+    state.features.remove(features::RELEASE_0_9);
+    assert!(!keeps_image(&state));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(3_000))]
 
