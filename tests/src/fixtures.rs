@@ -12,12 +12,20 @@ use std::{
 
 use anyhow::Context as _;
 
-use crate::{cluster::Cluster, containers, fpagent, image::Image, repository, task_images::fp};
+use crate::{
+    archives,
+    cluster::Cluster,
+    containers,
+    fpagent::{self, Answer},
+    image::Image,
+    repository,
+    task_images::fp,
+};
 
 /// A guest that has booted.
 #[derive(Debug, Clone, Copy)]
 pub enum Fixture {
-    /// [`Image::Debian`] with 512 MiB. Its image is named `debian`.
+    /// [`Image::Debian`] with 512 MiB.
     Debian,
     /// The container image with apt, pip, Git and curl, with 1 GiB. It runs no services.
     Clients,
@@ -65,17 +73,15 @@ impl Fixture {
         files
     }
 
-    /// Returns the archive, and makes it if necessary.
-    fn archive(self) -> anyhow::Result<PathBuf> {
+    /// Opens the archive, and makes it if necessary.
+    fn archive(self) -> anyhow::Result<File> {
         let qemu = Command::new("qemu-system-x86_64")
             .arg("--version")
             .output()?;
         // A snapshot under KVM depends on the host's CPU, which can change with a reboot.
         let host = fs::read("/proc/sys/kernel/random/boot_id")?;
-        let key = hash(
-            &self.inputs(),
-            (include_str!("fixtures.rs"), qemu.stdout, host),
-        )?;
+        let recipe = [include_str!("fixtures.rs"), include_str!("image.rs")];
+        let key = hash(&self.inputs(), (recipe, qemu.stdout, host))?;
 
         let folder = repository().join("target/tests/fixtures").join(self.name());
         make_once(&folder, &format!("{key:016x}.fps"), |file| {
@@ -89,14 +95,13 @@ impl Fixture {
 }
 
 impl Cluster {
-    /// Imports a fixture's snapshot and its image through the first node.
+    /// Imports a fixture's snapshot through the first node.
     pub fn import_fixture(&self, fixture: Fixture) -> anyhow::Result<()> {
         let archive = fixture
             .archive()
             .with_context(|| format!("cannot make {}", fixture.name()))?;
-        self.node(1)
-            .fp(&["snapshot", "import", &archive.to_string_lossy()])?
-            .success()
+        let mut import = archives::command(self, self.folder(), "snapshot import - --timeout 10m");
+        Answer::from(import.stdin(archive).output()?).success()
     }
 
     /// Imports a fixture, and forks it on the first node. Without `--egress` or `--allow` in `options`, the fork has no
@@ -127,12 +132,13 @@ fn hash(files: &[PathBuf], values: impl Hash) -> anyhow::Result<u64> {
     Ok(hasher.finish())
 }
 
-/// Returns the file `name` in `folder`. If it is missing, `make` writes it, and it replaces the folder's other files.
+/// Opens the file `name` in `folder`. If it is missing, `make` writes it, and it replaces the folder's other files. A run with
+/// other inputs may delete it as soon as this returns.
 fn make_once(
     folder: &Path,
     name: &str,
     make: impl FnOnce(&Path) -> anyhow::Result<()>,
-) -> anyhow::Result<PathBuf> {
+) -> anyhow::Result<File> {
     fs::create_dir_all(folder)?;
     let lock = File::open(folder)?;
     lock.lock()?;
@@ -146,7 +152,7 @@ fn make_once(
         make(&unfinished)?;
         fs::rename(unfinished, &file)?;
     }
-    Ok(file)
+    Ok(File::open(file)?)
 }
 
 #[cfg(test)]
@@ -164,7 +170,7 @@ mod tests {
                 anyhow::ensure!(content != "half", "it has failed");
                 Ok(())
             })?;
-            anyhow::Ok(fs::read_to_string(file)?)
+            anyhow::Ok(std::io::read_to_string(file)?)
         };
 
         fs::write(&inputs[0], "old")?;

@@ -132,7 +132,11 @@ fn all_resume_on_a_new_cluster_from_a_faulty_s3_service_which_is_empty_in_the_en
     sleepers.resume(&new)?;
 
     fp(&new.cluster, "snapshot rm base")?;
-    fp(&new.cluster, "image rm debian")?;
+    fp(&new.cluster, "snapshot rm warm-debian")?;
+    for image in items(&new.cluster, "image")? {
+        let id = image["id"].as_str().context("no id")?;
+        fp(&new.cluster, &format!("image rm {id}"))?;
+    }
     wait_for(
         "the store to have only its owner and the last backup",
         2 * TIMEOUT,
