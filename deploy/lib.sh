@@ -62,9 +62,13 @@ released_dir() {
 }
 
 # Like find_fpagent, for tests. Also exports the agent with failpoints, which a binary in FPAGENT may lack.
-find_tested_agents() { # dev | checked
-    local profile=$1
-    [ -z "${FPAGENT:-}" ] || profile=dev
+# Sets `tested_profile`, which the results record. The mode `status` builds no optimized agent.
+find_tested_agents() { # dev | checked, MODE
+    tested_profile=$1
+    [ -z "${FPAGENT:-}" ] || tested_profile=dev
+    local profile=$tested_profile
+    [ "$2" != status ] || profile=dev
+
     find_fpagent "${profile/#dev/built}"
     FP_TEST_FAILPOINTS_AGENT=${FP_TEST_FAILPOINTS_AGENT:-$(profile_dir "$profile")/fpagent}
     export FP_TEST_FAILPOINTS_AGENT

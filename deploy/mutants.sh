@@ -43,6 +43,7 @@ if [ ! -x "$home/bin/cargo-mutants" ]; then
     CARGO_PROFILE_RELEASE_OPT_LEVEL=0 cargo install --quiet --locked --root "$home" cargo-mutants@27.1.0
 fi
 
-# The mutants are built in a copy of the sources.
+# The mutants are built in a copy of the sources, and must not reach the usual build.
+unset CARGO_TARGET_DIR
 CARGO_INCREMENTAL=1 NEXTEST_PROFILE=mutants PROPTEST_RNG_SEED=1 PROPTEST_MAX_SHRINK_ITERS=0 PROPTEST_DISABLE_FAILURE_PERSISTENCE=1 \
     "$home/bin/cargo-mutants" mutants --workspace --gitignore=true --test-tool nextest --output "$home" "${selection[@]}" "${@:2}" -- --lib

@@ -27,17 +27,18 @@ hash_code() (
 # Call this before the build, so that a later edit does not count as tested.
 begin_results() {
     mkdir -p "$results"
-    programs=(${FPAGENT:+"$FPAGENT"} ${FPAGENT_CLIENT:+"$FPAGENT_CLIENT"})
+    programs=(${FPAGENT:+"$FPAGENT"} ${FPAGENT_CLIENT:+"$FPAGENT_CLIENT"} ${FP_TEST_FAILPOINTS_AGENT:+"$FP_TEST_FAILPOINTS_AGENT"})
     code=$(hash_code)
     commit=$(git -C "$repo" describe --always --dirty 2>/dev/null || echo unknown)
     export FP_RESULTS_FILE=$results/$EPOCHSECONDS-$HOSTNAME-$$.tsv
     : >"$FP_RESULTS_FILE"
 }
 
-# Prints what else decides a result: the accelerator, and the variables that say how much the tests do.
+# Prints what else decides a result: the accelerator, the agent's profile, and the variables that say how much the tests do.
 setting() {
     local name words=${FP_TEST_ACCELERATOR:-}
     if [ -z "$words" ]; then if has_kvm; then words=kvm; else words=tcg; fi; fi
+    [ "${tested_profile:-dev}" = dev ] || words+=" $tested_profile"
     for name in "${!FP_@}" ${FPAGENT_CLIENT:+FPAGENT_CLIENT}; do
         case $name in
             FP_BEGUN | FP_CACHE | FP_HOSTS | FP_RELEASED | FP_RESULTS* | FP_SHARE) ;;
@@ -84,7 +85,9 @@ describe_tests() {
         }
         FILENAME != "-" {
             # A killed run may have left half a line.
-            if (NF != 7 || $6 != setting) next
+            if (NF != 7) next
+            # A saved duration names only the accelerator.
+            if ($6 != setting && !($4 == "-" && index(setting, $6) == 1)) next
             if ($4 == code) now[$7] = $2
             if ($2 == "passed") { commit[$7] = $5; seconds[$7] = $3 }
             if (split($7, parts, " > ") > 1 && !is_listed[$7]++) cases[parts[1]] = cases[parts[1]] "\t" $7
@@ -123,8 +126,11 @@ report_tests() {
 save_durations() {
     local lines
     lines=$(all_results | awk -F '\t' -v OFS='\t' '
-        NF == 7 && $2 == "passed" && !index($7, " > ") { last[$6, $7] = sprintf("%.0f", $3) OFS $5 OFS $6 OFS $7 }
+        NF == 7 && $2 == "passed" && !index($7, " > ") {
+            sub(/ .*/, "", $6)
+            last[$6, $7] = sprintf("%.0f", $3) OFS $5 OFS $6 OFS $7
+        }
         END { for (test in last) if (last[test] + 0 >= 2) print last[test] }' | LC_ALL=C sort -t $'\t' -k 3,3 -k 1,1nr -k 4)
-    printf '%s\n' '# Seconds, commit, setting and name of the last pass of each slow test. Written by deploy/save-durations.sh.' \
+    printf '%s\n' '# Seconds, commit, accelerator and name of the last pass of each slow test. Written by deploy/save-durations.sh.' \
         "$lines" >"$durations"
 }

@@ -189,7 +189,8 @@ esac
 
 [ "$what" != default ] || begin_results
 # An emulated host needs almost twice as long with an agent that is not optimized.
-if [ "$what" = default ] && [ "${1:-}" != --status ]; then find_tested_agents checked; else find_fpagent; fi
+mode=${1:-}
+if [ "$what" = default ]; then find_tested_agents checked "${mode#--}"; else find_fpagent; fi
 "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny"
 
 # Runs a script of deploy/host in an emulated host, with the agent, the tiny image and what else is in $work/in.

@@ -81,6 +81,8 @@ These environment variables say how much the tests do:
 Other environment variables:
   FPAGENT          the agent's program to test (default: target/debug/fpagent; for --all and --full without
                    NEXTEST_ARGUMENTs, the optimized target/checked/fpagent. Both have debug assertions)
+  FP_TEST_FAILPOINTS_AGENT
+                   the agent for the tests that need failpoints (default: the build, also if FPAGENT is set)
   FPAGENT_CLIENT   the client-only program to test (default: target/debug/fpagent-client)
   FP_SEED          seed of the tests' random numbers (default: 1; with --full, a random one, which the
                    script prints)
@@ -211,7 +213,7 @@ if [ "$size" = fast ]; then
     exit
 fi
 # Only a long run repays the build of an optimized agent.
-if is_complete && [ $# = 0 ] && [ "$mode" != status ]; then find_tested_agents checked; else find_tested_agents dev; fi
+if is_complete && [ $# = 0 ]; then find_tested_agents checked "$mode"; else find_tested_agents dev "$mode"; fi
 if [ "$size" = full ] && [ "$mode" != status ]; then "$repo/deploy/fuzz.sh" --time "$FP_FUZZ_SECONDS"; fi
 # The path must be short, because it contains sockets, whose paths are limited to 107 bytes. Guests run as other users
 # and must be able to reach their files in it. /tmp may be in memory, unlike a real data directory.

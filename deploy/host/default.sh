@@ -31,7 +31,7 @@ prepare_workers() { # FOLDER NEXTEST_ARGUMENT...
         own_share >"$folder/selected"
     [ -s "$folder/selected" ] || die "no test of CI's set matches ${*:2}"
 
-    cp "${FP_TEST_FAILPOINTS_AGENT:-$(target_dir)/debug/fpagent}" "$folder/fpagent-failpoints"
+    cp "$FP_TEST_FAILPOINTS_AGENT" "$folder/fpagent-failpoints"
     ! cmp -s "$folder"/fpagent{,-failpoints} || ln -f "$folder"/fpagent{,-failpoints}
     cp "$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest" "$repo"/deploy/{host/worker,record} "$folder/"
     cp "$repo/deploy/host/mirror" "$folder/run.sh"

@@ -41,6 +41,8 @@ fn a_run_repeats_only_what_has_not_passed_with_its_code() {
     assert_eq!(run("FP_SHARE=1/2", "open"), "b");
     assert_eq!(run("FP_SHARE=2/2", "open"), "c");
     assert_eq!(run("FP_SEED=2", "states"), "never never never");
+    assert_eq!(run("tested_profile=checked", "open"), "a b c");
+    assert_eq!(run("FP_TEST_FAILPOINTS_AGENT=/bin/true", "open"), "a b c");
     assert_eq!(run("FP_TEST_ACCELERATOR=kvm", "open"), "a b c");
 
     assert_eq!(run("", "attempt b true; attempt a false; open"), "a c");
@@ -76,5 +78,9 @@ fn a_run_repeats_only_what_has_not_passed_with_its_code() {
     );
     assert_eq!(run("", "open"), "c");
     assert_eq!(run("rm -r .local", "states"), "never earlier never");
-    assert_eq!(run("", "describe_tests <<<b | cut -f 3"), "90");
+    assert_eq!(run("FP_SEED=2", "describe_tests <<<b | cut -f 3"), "90");
+    assert_eq!(
+        run("FP_TEST_ACCELERATOR=kvm", "states"),
+        "never never never"
+    );
 }
