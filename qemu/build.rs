@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const SOURCES: [&str; 17] = [
+const SOURCES: [&str; 18] = [
     "preload/start.c",
     "preload/request.c",
     "preload/zygote.c",
@@ -27,6 +27,7 @@ const SOURCES: [&str; 17] = [
     "preload/huge_pages.c",
     "preload/kvm_clocks.c",
     "preload/kvm_first_run.c",
+    "preload/first_input.c",
 ];
 const INCLUDES: [&str; 3] = [
     "preload/library.h",

@@ -319,8 +319,8 @@ impl Machine {
         self.vm.record.boot = boot;
     }
 
-    /// Sends a few bytes to Forky Pig's agent in the guest, if the machine has a port for it. QEMU delivers them also to a
-    /// paused guest, which then begins with the port's interrupt.
+    /// Sends a few bytes to Forky Pig's agent in the guest, if the machine has a port for it. A paused guest gets them
+    /// before its next instruction, and so begins with the port's interrupt: see `preload/first_input.c`.
     pub fn send_to_agent(&self, bytes: &[u8]) -> std::io::Result<()> {
         self.vm.send_to_agent(bytes)
     }
