@@ -64,6 +64,35 @@ pub struct Config {
     /// Instructions for Dockerfiles that start from the image.
     #[serde(deserialize_with = "or_default")]
     pub on_build: Vec<String>,
+    /// Our own setting, for `fpagent dev`: the program is not process 1, and the VM outlives it. See [`EntryPoint`].
+    #[serde(
+        rename = "ForkyPigSupervised",
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    pub is_supervised: bool,
+}
+
+/// The state of a supervised entry point.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EntryPoint {
+    /// With this process id.
+    Running(u32),
+    /// With this exit code.
+    Ended(i32),
+}
+
+impl EntryPoint {
+    /// Has the state as JSON, from the first start on.
+    pub const FILE: &str = "/dev/.forkypig/entry-point";
+    /// The signal that makes process 1 end the entry point, and start it again.
+    pub const RESTART: i32 = libc::SIGHUP;
+    /// The signal that tells process 1 that files have changed. If the entry point has ended, or ends later, it is started once more.
+    pub const CHANGED: i32 = libc::SIGURG;
+
+    /// `None` if this guest has no supervised entry point, or has not started it.
+    pub fn load() -> Option<Self> {
+        serde_json::from_slice(&fs::read(Self::FILE).ok()?).ok()
+    }
 }
 
 /// Docker writes `null` for empty lists.

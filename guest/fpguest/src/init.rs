@@ -13,6 +13,7 @@ mod mounts;
 mod plan;
 mod programs;
 mod start;
+mod supervisor;
 mod sys;
 mod system;
 

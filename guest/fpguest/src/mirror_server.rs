@@ -12,15 +12,28 @@ use std::{
             process::CommandExt as _,
         },
     },
-    path::Path,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
     time::Duration,
 };
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use fp_guest::{
+    container::{EntryPoint, PROGRAM},
+    processes::Process,
+};
+use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
+    net::sockopt::socket_peercred,
+    process::{Pid, Signal, kill_process},
+};
 use tree::{
     LENGTH, Request,
-    mirror::{COMMAND_ID, MirrorRequest, SOCKET, STATE, Server},
+    mirror::{COMMAND_ID, Guest, MirrorRequest, SOCKET, STATE, Server},
+};
+
+use crate::{
+    agent::{identity::INCARNATION, local},
+    state_directory,
 };
 
 /// The pause after each reading of events, so that a busy program's events are merged.
@@ -69,11 +82,12 @@ pub fn run(words: &[String]) -> io::Result<()> {
 
 fn serve(directory: &Path) -> io::Result<()> {
     let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let mut server = Server::new(directory.into(), STATE.into())?;
+    let mut server = Server::new(directory.into(), STATE.into(), &ThisGuest)?;
     let mut waiting = BTreeMap::new();
     loop {
-        let mut all = [listener.as_fd(), server.events()]
-            .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
+        let [changes, uses] = server.events();
+        let mut all =
+            [listener.as_fd(), changes, uses].map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
         rustix::io::retry_on_intr(|| poll(&mut all, None))?;
         server.read_events()?;
 
@@ -113,6 +127,49 @@ fn answer(
     let reply = tree::encode(&server.answer(request))?;
     let _it_may_have_gone = asker.map(|mut asker| asker.write_all(&reply));
     client.write_all(&reply)
+}
+
+struct ThisGuest;
+
+impl Guest for ThisGuest {
+    fn incarnation(&self) -> PathBuf {
+        state_directory::file(INCARNATION)
+    }
+
+    /// These are the children of the agent, except for our own programs.
+    fn commands(&self) -> io::Result<Vec<u32>> {
+        let socket = UnixStream::connect(state_directory::file(local::SOCKET))?;
+        let agent = Process(socket_peercred(socket)?.pid.as_raw_pid().cast_unsigned());
+        let threads = agent.threads();
+        let lists = String::from_iter(threads.map(|id| agent.read(&format!("task/{id}/children"))));
+
+        let ours = Path::new(PROGRAM).with_file_name("");
+        let is_users = |id: &u32| {
+            Process(*id)
+                .link("exe")
+                .is_some_and(|file| !file.starts_with(&ours))
+        };
+        Ok(lists
+            .split(' ')
+            .flat_map(str::parse)
+            .filter(is_users)
+            .collect())
+    }
+
+    fn entry_point_exit(&self) -> Option<i32> {
+        match EntryPoint::load()? {
+            EntryPoint::Running(_) => None,
+            EntryPoint::Ended(code) => Some(code),
+        }
+    }
+
+    fn note_change(&self) {
+        if EntryPoint::load().is_some()
+            && let Some(signal) = Signal::from_named_raw(EntryPoint::CHANGED)
+        {
+            let _process_1_always_exists = kill_process(Pid::INIT, signal);
+        }
+    }
 }
 
 /// Returns the id that `fpagent dev` has given to a command with these variables.

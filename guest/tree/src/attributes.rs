@@ -13,7 +13,7 @@ use rustix::{
         fremovexattr, fsetxattr, fstat,
     },
     io::Errno,
-    process::geteuid,
+    process::{getegid, geteuid},
 };
 
 use crate::message::Change;
@@ -129,6 +129,9 @@ pub fn set_mode(
     if !inherits_owner && found.gid() != after.owner.1 {
         mode &= mode << 3 | !GROUP;
     }
+    if mode == found.mode() & 0o7777 {
+        return Ok(());
+    }
     Ok(fchmod(file, Mode::from_raw_mode(mode as RawMode))?)
 }
 
@@ -136,7 +139,10 @@ pub fn set_owner(directory: &File, name: &[u8], change: &Change) -> io::Result<(
     let (user, group) = match change.inherits_owner {
         // The system's own choice is right for ordinary users.
         true if !geteuid().is_root() => return Ok(()),
-        true => fstat(directory).map(|stat| (stat.st_uid, stat.st_gid))?,
+        true => match fstat(directory).map(|stat| (stat.st_uid, stat.st_gid))? {
+            (0, 0) if getegid().is_root() && !change.before.exists() => return Ok(()),
+            owner => owner,
+        },
         false => change.after.owner,
     };
 

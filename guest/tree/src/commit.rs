@@ -10,12 +10,7 @@
 //! 4. Entries are removed, the deepest first. Then directories are created, and staged files are renamed into place. Each
 //!    of these calls is atomic, and is preceded by a last look for an edit.
 
-use std::{
-    collections::BTreeSet,
-    fs::File,
-    io::{self, Read as _},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, fs::File, io, sync::Arc};
 
 use rustix::fs::{
     AtFlags, Mode, OFlags, RawMode, Stat, mkdirat, openat, renameat, symlinkat, unlinkat,
@@ -23,10 +18,11 @@ use rustix::fs::{
 
 use crate::{
     attributes::{self, set_mode, set_owner},
+    flush::Flush,
     message::{Change, Commit, Kind},
     names::{self, STAGED, about, split},
     record::Record,
-    root::{Root, kind_of, look_up, sync},
+    root::{Root, kind_of, look_up},
 };
 
 /// Changes whenever a file is written or replaced. `None` for a missing one.
@@ -124,7 +120,7 @@ fn directories_above(root: &mut Root, path: &[u8]) -> io::Result<Vec<Arc<File>>>
 fn nearest(
     root: &mut Root,
     path: &[u8],
-    is_right: impl Fn(&File) -> io::Result<bool>,
+    mut is_right: impl FnMut(&File) -> io::Result<bool>,
 ) -> io::Result<Arc<File>> {
     for part in names::with_ancestors(path) {
         if let Some(directory) = root.directory(split(part).0)?
@@ -158,15 +154,23 @@ fn stage_all(root: &mut Root, record: &Record, writes: &[Change]) -> io::Result<
             .map(|change| change.path.as_slice()),
     );
 
+    let mut flush = Flush::of(writes.len());
     for change in writes {
         let is_private = names::with_ancestors(&change.path).any(|part| private.contains(part));
-        stage(root, record, change, is_private).map_err(|error| about(&change.path, error))?;
+        stage(root, record, change, is_private, &mut flush)
+            .map_err(|error| about(&change.path, error))?;
     }
-    Ok(())
+    flush.finish()
 }
 
 /// `is_private` is true if a directory that does not exist yet is going to protect the entry.
-fn stage(root: &mut Root, record: &Record, change: &Change, is_private: bool) -> io::Result<()> {
+fn stage(
+    root: &mut Root,
+    record: &Record,
+    change: &Change,
+    is_private: bool,
+    flush: &mut Flush,
+) -> io::Result<()> {
     let directory = nearest(root, &change.path, |_| Ok(true))?;
     if !change.needs_content() {
         // A deletion or a new directory that is going to fail must do so now.
@@ -192,10 +196,9 @@ fn stage(root: &mut Root, record: &Record, change: &Change, is_private: bool) ->
         name = inside(&name);
     }
 
-    let mut content = record.content(&change.after.hash)?;
     if change.after.kind == Kind::Link {
         let mut target = Vec::new();
-        content.read_to_end(&mut target)?;
+        record.copy(&change.after.hash, &mut target)?;
         symlinkat(target, &*directory, &name)?;
         return set_owner(&directory, name.as_bytes(), change);
     }
@@ -218,8 +221,8 @@ fn stage(root: &mut Root, record: &Record, change: &Change, is_private: bool) ->
         attributes::copy(&old.open()?, &file)?;
     }
     set_mode(&file, change)?;
-    io::copy(&mut content, &mut file)?;
-    sync(&file)
+    record.copy(&change.after.hash, &mut file)?;
+    flush.add(file)
 }
 
 enum Checked {
@@ -351,12 +354,14 @@ fn remove(root: &mut Root, change: &Change, stamp: Stamp) -> io::Result<()> {
 fn create(root: &mut Root, change: &Change, stamp: Stamp) -> io::Result<()> {
     if change.needs_content() {
         let staged = staged_name(&change.path);
+        let mut kind = Kind::Missing;
         let from = nearest(root, &change.path, |directory| {
-            Ok(look_up(directory, staged.as_bytes())?.is_some())
+            kind =
+                look_up(directory, staged.as_bytes())?.map_or(Kind::Missing, |stat| kind_of(&stat));
+            Ok(kind != Kind::Missing)
         })?;
         let (directory, name) = unedited(root, change, stamp)?;
-        if look_up(&from, staged.as_bytes())?.is_some_and(|stat| kind_of(&stat) == Kind::Directory)
-        {
+        if kind == Kind::Directory {
             renameat(&*from, inside(&staged), &*directory, name)?;
             return unstage(&from, &staged);
         }

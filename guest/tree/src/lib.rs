@@ -6,6 +6,7 @@
 
 mod attributes;
 mod commit;
+mod flush;
 pub mod git;
 mod message;
 pub mod mirror;

@@ -184,8 +184,10 @@ pub enum Reply {
     Applied(Vec<Applied>),
     /// The indexes of the writes whose paths have changed since they were planned. If there are any, nothing was written.
     Edited(Vec<usize>),
-    Status(Status),
+    /// From a machine that 0.8.0 has built. Its changes can still come back before it is replaced.
+    OldStatus(Status),
     Base(Base),
+    Status(Status, History),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -276,8 +278,6 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
 
 // The messages of a mirror.
 
-/// A time of the guest's clock, in nanoseconds since 1970.
-pub type Nanos = i64;
 /// Files and links, by their paths.
 pub type Listing = BTreeMap<Vec<u8>, Node>;
 pub type Base = BTreeMap<Vec<u8>, Synced>;
@@ -322,7 +322,7 @@ pub struct Status {
     pub token: u128,
     /// What the client has stored with the first update.
     pub notes: Vec<u8>,
-    /// True if an update has written files since the last refresh.
+    /// True if an update has changed files since the last refresh.
     pub needs_refresh: bool,
     /// The paths that are not in the base, and have no verdict. Those of directories end with `/`.
     pub unknown: Vec<Vec<u8>>,
@@ -330,13 +330,28 @@ pub struct Status {
     pub rules: IgnoreFiles,
     /// The paths that differ from the base, as they are now. Also the guest's own files that a program has written again.
     pub changes: Listing,
-    /// When each of `changes` was made, or a later time.
-    pub times: BTreeMap<Vec<u8>, Nanos>,
-    /// True if the guest has not seen all of `changes` happen. The time of a deletion or a move may then be too early.
-    pub has_missed_events: bool,
-    /// The time of the last change in the directory, even if that has left no difference.
-    pub latest: Nanos,
-    pub now: Nanos,
+}
+
+/// A run of the VM, and the number of an event. Each boot, reset and resumption begins a run with a higher number.
+pub type Moment = (u64, u64);
+/// The number of the last event of each recent run.
+pub type Past = BTreeMap<u64, u64>;
+
+/// What the guest has recorded about the changes of a [`Status`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct History {
+    /// When each change was made. A change is missing if the guest has not seen it happen.
+    pub moments: BTreeMap<Vec<u8>, Moment>,
+    /// The past of the present state.
+    pub past: Past,
+    /// True if a program has touched a file since the last update, even if that has left no difference.
+    pub was_active: bool,
+    /// The changes that were not made to the base's version, each with the version that it was made to, if that is known.
+    pub bases: BTreeMap<Vec<u8>, Option<Node>>,
+    /// The files that seem deleted, but were moved to an ignored name or out of the directory.
+    pub moved_away: BTreeSet<Vec<u8>>,
+    /// The exit code of the entry point, if that has ended.
+    pub entry_point_exit: Option<i32>,
 }
 
 /// Changes the base, and the files with it.
@@ -348,8 +363,6 @@ pub struct Update {
     /// Further paths that Git ignores.
     pub ignored: Vec<Vec<u8>>,
     pub notes: Option<Vec<u8>>,
-    /// The texts of earlier bases that a merge may still need. The guest erases the others.
-    pub retained: Vec<Hash>,
     /// The last contents. Earlier ones have come with [`crate::Request::Put`].
     pub chunks: Vec<Chunk>,
 }

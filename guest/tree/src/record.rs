@@ -12,10 +12,10 @@
 //! | `incoming/HASH` | Contents that are not verified yet |
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     ffi::OsStr,
     fs::{self, DirBuilder, File},
-    io,
+    io::{self, Write},
     ops::Range,
     os::unix::{
         ffi::OsStrExt as _,
@@ -25,9 +25,11 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use serde::Serialize;
 
 use crate::{
+    flush::Flush,
     message::{Applied, Change, Chunk, Commit, Hash},
     names::{about, join, split},
     root::{Root, read_range, sync},
@@ -54,6 +56,42 @@ pub struct Record {
     /// The writes of an interrupted commit, whose staged files may still exist.
     pub interrupted: Vec<Change>,
     incoming: BTreeSet<Hash>,
+    /// Small contents that are only needed for the next commit. A file for each would double its cost.
+    pub held: Held,
+}
+
+/// Contents in memory, up to a limit.
+#[derive(Default)]
+pub struct Held {
+    contents: BTreeMap<Hash, Bytes>,
+    bytes: usize,
+}
+
+impl Held {
+    const MAX_BYTES: usize = 16 << 20;
+
+    /// Returns false unless the chunk is a whole content, and fits.
+    pub fn add(
+        &mut self,
+        Chunk {
+            hash,
+            offset,
+            bytes,
+        }: &Chunk,
+    ) -> bool {
+        let is_held = *offset == 0
+            && self.bytes + bytes.len() <= Self::MAX_BYTES
+            && blake3::hash(bytes) == *hash;
+        if is_held {
+            self.bytes += bytes.len();
+            self.contents.insert(*hash, bytes.clone());
+        }
+        is_held
+    }
+
+    pub fn get(&self, hash: &Hash) -> Option<&[u8]> {
+        self.contents.get(hash).map(|bytes| &bytes[..])
+    }
 }
 
 impl Record {
@@ -121,6 +159,7 @@ impl Record {
             applied: Vec::new(),
             interrupted: Vec::new(),
             incoming: BTreeSet::new(),
+            held: Held::default(),
         };
 
         let start = if record.prefix.is_empty() {
@@ -210,9 +249,14 @@ impl Record {
             bytes,
         }: &Chunk,
     ) -> io::Result<()> {
+        let prepared = if self.incoming.is_empty() {
+            self.create_directories()
+        } else {
+            Ok(())
+        };
         let is_first = self.incoming.insert(*hash);
         let path = self.directory.join("incoming").join(hex(hash));
-        let written = self.create_directories().and_then(|()| {
+        let written = prepared.and_then(|()| {
             let file = File::options()
                 .write(true)
                 .create(true)
@@ -231,6 +275,14 @@ impl Record {
     pub fn content(&self, hash: &Hash) -> io::Result<File> {
         File::open(self.directory.join("contents").join(hex(hash)))
             .map_err(|error| self.failure(error))
+    }
+
+    /// Like [`Self::content`], but also finds what is held.
+    pub fn copy(&self, hash: &Hash, target: &mut impl Write) -> io::Result<()> {
+        match self.held.get(hash) {
+            Some(bytes) => target.write_all(bytes),
+            None => io::copy(&mut self.content(hash)?, target).map(drop),
+        }
     }
 
     pub fn read(&self, hash: &Hash, range: &Range<u64>, bytes: &mut Vec<u8>) -> io::Result<()> {
@@ -273,6 +325,7 @@ impl Record {
             .applied
             .chunk_by(|one, next| one.path == next.path)
             .filter_map(<[_]>::last);
+        let mut flush = Flush::of(commit.writes.len());
         for one in latest {
             let is_needed = one.before.is_text
                 || can_undo && one.before.has_content() && !one.result.has_content_of(&one.before);
@@ -286,12 +339,14 @@ impl Record {
 
             let mut copy =
                 File::create(self.directory.join("incoming").join(hex(&one.before.hash)))?;
-            let copied = root.copy(&one.path, &mut copy).and_then(|()| sync(&copy));
+            let copied = root
+                .copy(&one.path, &mut copy)
+                .and_then(|()| flush.add(copy));
             copied
                 .and_then(|()| self.accept(&one.before.hash))
                 .map_err(|error| self.failure(about(&one.path, error)))?;
         }
-        Ok(())
+        flush.finish().map_err(|error| self.failure(error))
     }
 
     /// Ends a commit that has written all its changes.

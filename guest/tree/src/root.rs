@@ -28,6 +28,8 @@ use crate::{
 
 /// Git calls a file binary if it has a zero byte within this many.
 const BINARY_PROBE: u64 = 8000;
+/// Limit for the directories that stay open.
+const MAX_OPEN: usize = 16;
 
 pub struct Root {
     /// Without links.
@@ -37,8 +39,8 @@ pub struct Root {
     /// Where the file system ignores case: the names in directories. Only the exact spelling counts as existing, so that a
     /// change of `README` is never made to `readme`.
     spellings: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
-    /// The directory that was opened last. Paths come in order, so most are in it.
-    recent: Option<(Vec<u8>, Arc<File>)>,
+    /// The directory that was opened last, after those above it. Paths come in order, so most are in one of them.
+    recent: Vec<(Vec<u8>, Arc<File>)>,
 }
 
 /// An existing entry.
@@ -60,7 +62,7 @@ impl Root {
             path,
             ignores_case: false,
             spellings: BTreeMap::new(),
-            recent: None,
+            recent: Vec::new(),
         };
         root.ignores_case = root.probe_case()?;
         Ok(root)
@@ -100,7 +102,7 @@ impl Root {
     /// Must be called when directories may have changed.
     pub fn forget_directories(&mut self) {
         self.spellings.clear();
-        self.recent = None;
+        self.recent.clear();
     }
 
     /// Opens a directory. `None` if the path is missing, or if it or one of its ancestors is something else.
@@ -108,7 +110,7 @@ impl Root {
         if path.is_empty() {
             return Ok(Some(Arc::clone(&self.directory)));
         }
-        if let Some((_, directory)) = self.recent.as_ref().filter(|(recent, _)| recent == path) {
+        if let Some((_, directory)) = self.recent.iter().rfind(|(recent, _)| recent == path) {
             return Ok(Some(Arc::clone(directory)));
         }
 
@@ -119,7 +121,10 @@ impl Root {
             return Ok(None);
         };
         let directory = Arc::new(entry.open()?);
-        self.recent = Some((path.to_vec(), Arc::clone(&directory)));
+        self.recent.retain(|(above, _)| path.starts_with(above));
+        self.recent
+            .drain(..self.recent.len().saturating_sub(MAX_OPEN));
+        self.recent.push((path.to_vec(), Arc::clone(&directory)));
         Ok(Some(directory))
     }
 
@@ -217,11 +222,14 @@ impl Entry<'_> {
             Kind::File => {
                 let file = self.open()?;
                 node.mode = mode_without_list(&file, node.mode)?;
-                let mut beginning = Vec::new();
+                let mut beginning = Vec::with_capacity(BINARY_PROBE as usize);
                 (&file).take(BINARY_PROBE).read_to_end(&mut beginning)?;
 
                 let mut hasher = blake3::Hasher::new();
-                hasher.update(&beginning).update_reader(file)?;
+                hasher.update(&beginning);
+                if beginning.len() as u64 == BINARY_PROBE {
+                    hasher.update_reader(file)?;
+                }
                 node.size = hasher.count();
                 node.hash = hasher.finalize().into();
                 node.is_text = node.size <= MAX_TEXT && !beginning.contains(&0);

@@ -1,5 +1,6 @@
 """tests/tests/guests/dev.rs starts the cluster, and saves the images base.tar and python.tar in FP_IMAGES."""
 
+import json
 import os
 import subprocess
 from pathlib import Path
@@ -13,8 +14,8 @@ OPTIONS = '"--memory", "256M", "--disk", "1G"'
 DOCKERFILE = f"""FROM docker-archive:{IMAGES}/base.tar
 RUN busybox --install -s /usr/bin
 WORKDIR /app
-COPY . .
 RUN echo built >made-by-build && mkdir cache && echo kept >cache/old
+COPY . .
 CMD ["httpd", "-f", "-p", "8000"]
 """
 
@@ -50,6 +51,13 @@ class Worktree:
         assert process.stdout.readline() == "paused\n", process.communicate()
         return process
 
+    def set(self, **settings):
+        """Changes forkypig.toml. None removes a setting."""
+        lines = (self / "forkypig.toml").read_text().splitlines(keepends=True)
+        lines = [line for line in lines if line.partition(" ")[0] not in settings]
+        lines += [f"{name} = {json.dumps(value)}\n" for name, value in settings.items() if value is not None]
+        (self / "forkypig.toml").write_text("".join(lines))
+
     def commit(self):
         self.sh("git add -A; git -c user.name=test -c user.email=test@example.net commit -q --allow-empty -m change")
 
@@ -76,7 +84,7 @@ def tree(tmp_path):
     tree = Worktree(tmp_path / "shop")
     tree.path.mkdir()
     (tree / "Dockerfile").write_text(DOCKERFILE)
-    (tree / "forkypig.toml").write_text(f'build = "Dockerfile"\nports = [8000]\noptions = [{OPTIONS}]\n')
+    (tree / "forkypig.toml").write_text(f'build = "Dockerfile"\nports = [8000]\nkeep = []\noptions = [{OPTIONS}]\n')
     tree.sh("git init -q -b main; echo .git >.dockerignore; echo cache/ >.gitignore; seq 9 >text; echo one >index.html")
     tree.commit()
     return tree

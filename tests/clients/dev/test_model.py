@@ -1,6 +1,7 @@
-"""Random edits on both sides, changes of branch, undos and interruptions.
+"""Random edits on both sides, changes of branch and of dependencies, undos and interruptions.
 
-The model is a plain directory in which all edits are made too, so it is what the user would have without a machine.
+The model is a plain directory in which all edits are made too, so it is what the user would have without a machine. The
+database is a file in a volume, and no row that a command has added to it may be missing.
 FP_DEV_STEPS and FP_DEV_SEED choose the run.
 """
 
@@ -8,8 +9,9 @@ import os
 import random
 import signal
 
-from conftest import Worktree
+from conftest import DOCKERFILE, Worktree
 
+ACTIONS = ["local", "local", "command", "command", "branch", "undo", "interrupt", "kill", "rebuild"]
 NAMES = ["a", "b", "a/b", "a/c", "b/a/c", "with space", "d/e/f"]
 LISTING = r"""find w ! -type d | sort | while read -r path; do
     if [ -L "$path" ]; then echo "$path -> $(readlink "$path")"; else
@@ -37,16 +39,35 @@ def edit(chance, top):
     ])
 
 
+def rebuild(tree, chance, script, version):
+    """Changes a dependency. At a random line of the replacement, saves more changes, and perhaps kills the client."""
+    tree.sh(f"echo draft {version} >deps")
+    replacing = tree.start("dev", "--", "true")
+    moment = chance.choice(["COPY deps", "sending the worktree", "shutting", "carrying over", "is replaced"])
+    assert any(moment in line for line in replacing.stderr)
+    tree.sh(f"{script}\necho {version} >deps")
+    is_killed = chance.random() < 0.5
+    print(moment, is_killed)
+    if is_killed:
+        replacing.kill()
+    errors = replacing.communicate()[1]
+    assert is_killed or replacing.returncode == 0, errors
+
+
 def test_both_trees_equal_the_model(tree, tmp_path):
     chance = random.Random(os.environ.get("FP_DEV_SEED", "1"))
-    tree.sh("mkdir -p w; echo >w/kept")
+    tree.sh("mkdir -p w; echo >w/kept; echo 0 >deps; echo deps >>.gitignore")
+    install = "VOLUME /data\nCOPY deps .\nRUN cp deps /installed\nCOPY . ."
+    (tree / "Dockerfile").write_text(DOCKERFILE.replace("COPY . .", install))
+    tree.set(keep=None)
     tree.commit()
     tree.sh(f"git branch other; cp -a . {tmp_path}/model")
     model = Worktree(tmp_path / "model")
-    tree.dev("true")
+    tree.dev("touch /data/rows")
+    rows = ""
 
     for step in range(int(os.environ.get("FP_DEV_STEPS", "40"))):
-        action = chance.choice(["local", "local", "command", "command", "branch", "undo", "interrupt", "kill"])
+        action = chance.choice(ACTIONS)
         here, there = chance.sample("xy", 2)
         script = "\n".join(edit(chance, there) for _ in range(3))
         print(step, action, script, sep="\n")
@@ -54,7 +75,11 @@ def test_both_trees_equal_the_model(tree, tmp_path):
         if action == "local":
             tree.sh(script)
         elif action == "command":
-            tree.dev(script)
+            tree.dev(f"{script}\necho {step} >>/data/rows")
+            rows += f"{step}\n"
+        elif action == "rebuild":
+            rebuild(tree, chance, script, step)
+            assert tree.dev("cat /installed /data/rows") == f"{step}\n{rows}"
         elif action == "branch":
             script = f"git checkout -q {chance.choice(['main', 'other'])}"
             tree.commit()
@@ -64,6 +89,9 @@ def test_both_trees_equal_the_model(tree, tmp_path):
             script = "true"
             tree.dev(script)
             tree.start("undo", ".", str(chance.randint(1, 4))).communicate()
+            kept = tree.dev("cat /data/rows 2>/dev/null || true")
+            assert rows.startswith(kept)
+            rows = tree.dev("touch /data/rows; cat /data/rows")
         else:
             running = tree.pausing(script)
             meanwhile = edit(chance, here)
@@ -77,3 +105,4 @@ def test_both_trees_equal_the_model(tree, tmp_path):
         if action == "kill" or chance.random() < 0.5:
             assert tree.dev(LISTING).splitlines() == model.sh(f"export LC_ALL=C; {LISTING}").splitlines()
         assert tree.sh(LISTING) == model.sh(LISTING)
+    assert tree.dev("cat /data/rows") == rows

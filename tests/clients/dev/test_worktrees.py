@@ -3,12 +3,9 @@
 import re
 import shlex
 import signal
-import threading
-import time
-from contextlib import contextmanager
-from http.server import HTTPServer, SimpleHTTPRequestHandler
 
 import httpx
+import pytest
 from conftest import DOCKERFILE, IMAGES, OPTIONS
 
 from support import REPOSITORY, data, until
@@ -20,7 +17,7 @@ def test_the_guide(tree):
     settings, session = re.findall(r"```\w+\n(.*?)```", page, re.DOTALL)[:2]
     (tree / "forkypig.toml").write_text(f"{settings}options = [{OPTIONS}]\n")
     python = "RUN printf '#!/bin/sh\\n. ./$1' >/bin/python && chmod +x /bin/python"
-    (tree / "Dockerfile.dev").write_text(DOCKERFILE + python)
+    (tree / "Dockerfile.dev").write_text(DOCKERFILE.replace("COPY", f"{python}\nCOPY"))
     (tree / "manage.py").write_text("""mkdir -p catalog/migrations
         if [ $2 = migrate ]; then ls catalog/migrations >/database; else touch catalog/migrations/0028_isbn.py; fi""")
 
@@ -104,8 +101,10 @@ def test_worktrees_share_a_build_until_a_dependency_changes(tree):
     tree.dev("true", code=1)
     assert "Dockerfile has changed" in tree.errors and tree.fp("exec", ".", "--", "cat", "/database") == "data\n"
     tree.sh("git checkout -q Dockerfile; echo flask >requirements.txt")
+    tree.dev("[ -e /database ]")
+    tree.set(rebuild=["requirements.txt"])
     tree.dev("[ ! -e /database ]")
-    assert "requirements.txt has changed" in tree.errors and "gives you the old machine" in tree.errors
+    assert "requirements.txt has changed" in tree.errors and "gives you the old one" in tree.errors
 
     # The guest cannot direct a build on this computer.
     tree.dev("echo ADD http://192.0.2.1/ /loot >>Dockerfile")
@@ -115,6 +114,7 @@ def test_worktrees_share_a_build_until_a_dependency_changes(tree):
 
 def test_no_work_is_lost_to_a_power_cut_a_new_machine_or_a_new_rule(tree):
     tree.sh("echo RUN echo lock \\>deps.lock >>Dockerfile; echo out >>.git/info/exclude")
+    tree.set(rebuild=[])
     tree.dev("seq 100 >new; echo 1 >out; mkdir data; echo rows >data/db")
     tree.fp("vm", "stop", "--force", ".")
     tree.sh("echo data/ >>.gitignore; : >.git/info/exclude")
@@ -156,7 +156,7 @@ def test_commands_that_overlap_lose_no_edit(tree):
     running = tree.start("dev", "--", "sh", "-ec", "cp text /old; echo read; read line; sed s/1/guest/ /old >text")
     assert running.stdout.readline() == "read\n"
     tree.sh("sed -i s/9/local/ text; sed -i s/one/two/ index.html")
-    tree.dev("echo three >>index.html")
+    tree.dev("sed -i '$athree' index.html")
     running.communicate("\n")
     assert tree.sh("sed -n '1p;9p' text; cat index.html") == "guest\nlocal\ntwo\nthree\n"
 
@@ -189,16 +189,96 @@ def test_only_what_a_command_can_have_read_is_the_base_of_its_changes(tree):
     tree.dev("sed -i /unused/d index.html")
     assert tree.sh("cat index.html") == "one\n"
 
-    # Nothing says when `exec` has read the file. It is also noticed from elsewhere, and by the VM's id.
-    [vm] = data("vm", "ls")["items"]
-    script = "cp text /old; echo read; read line; sed s/1/guest/ /old >text"
-    running = type(tree)(tree.path.parent).start("exec", "-i", vm["id"], "--", "sh", "-ec", script)
-    assert running.stdout.readline() == "read\n"
-    tree.sh("sed -i s/9/local/ text")
-    tree.dev("true")
-    running.communicate("\n")
+    # So may one that has read the edit, whatever else is running.
+    watcher = tree.pausing("true")
+    tree.sh("echo unused >>index.html")
+    tree.dev("sed -i /unused/d index.html")
+    assert tree.sh("cat index.html") == "one\n"
+    watcher.communicate()
+
+    # The guest knows of a command that has no client here.
+    # Once the edit was read, nobody knows what the writer has seen.
+    for reader, code in [("true", 0), ("cat text", 1)]:
+        tree.sh("seq 9 >text")
+        tree.dev("true")
+        script = "cp text /old; echo read; read line; sed s/1/guest/ /old >text"
+        running = tree.start("exec", "-i", ".", "--", "sh", "-ec", script)
+        assert running.stdout.readline() == "read\n"
+        tree.sh("sed -i s/9/local/ text")
+        tree.dev(reader)
+        running.communicate("\n")
+        tree.dev("true", code=code)
+        assert tree.sh("sed -n '1p;9p' text") == ("1\nlocal\n" if code else "guest\nlocal\n")
+
+    # Neither does a guest that has booted since.
+    tree.fp("vm", "restart", ".")
     tree.dev("true", code=1)
-    assert "conflict  text" in tree.errors and tree.sh("tail -n 1 text") == "local\n"
+    assert "conflict  text" in tree.errors
+
+
+def test_a_server_does_not_take_an_edit_back(tree):
+    server = "mkfifo /go; old=$(cat text); while read line </go; do echo $old >text; echo >/go; done"
+    tree.sh(f"echo 'CMD {server}' >>Dockerfile; echo READY test -p /go >>Dockerfile")
+    tree.dev("true")
+    tree.sh("echo edit >>text; echo two >index.html")
+    tree.dev("echo generated >index.html")
+    tree.dev("echo >/go; cat /go", code=1)
+    assert "conflict  text" in tree.errors and tree.sh("tail -n 1 text; cat index.html") == "edit\ngenerated\n"
+
+
+def test_half_of_a_move_is_a_conflict(tree):
+    tree.sh("echo '*.bak' >>.gitignore; mkdir dir; echo a >dir/a")
+    for script, path in [("mv text t; mv t text.bak", "text"), ("mv dir cache/", "dir")]:
+        tree.dev(script, code=1)
+        assert f"conflict  {path}" in tree.errors and tree.sh("cat dir/a; tail -n 1 text") == "a\n9\n"
+        tree.fp("dev", "--ours")
+
+    tree.dev("sed -i.bak s/1/one/ text")
+    tree.dev("mv text moved; mv dir cache/old-dir; rm -r cache/old-dir")
+    assert tree.sh("head -n 1 moved; [ ! -e text -a ! -e dir/a ]") == "one\n"
+    tree.fp("dev", "--theirs", "--", "mv", "moved", "moved.bak")
+    assert not (tree / "moved").exists()
+
+
+def test_what_the_start_and_refresh_write_comes_back(tree):
+    tree.sh("echo 'CMD echo started >by-start; sleep 600' >>Dockerfile; echo READY test -s by-start >>Dockerfile")
+    tree.set(refresh="cp index.html by-refresh")
+    tree.commit()
+    tree.fp("dev", "--fresh")
+    assert tree.sh("cat by-start by-refresh") == "started\none\n"
+
+    watch = tree.start("dev")
+    try:
+        watch.stdout.readline()
+        tree.sh("echo two >index.html")
+        until(lambda: (tree / "by-refresh").read_text() == "two\n")
+    finally:
+        watch.send_signal(signal.SIGINT)
+        watch.communicate()
+
+
+def test_a_command_after_a_failed_refresh_runs_but_fails(tree):
+    tree.set(refresh="grep -qv typo index.html")
+    tree.dev("true")
+    tree.sh("echo typo >index.html")
+    assert tree.dev("echo ran", code=1) == "ran\n" and "outdated code" in tree.errors
+    tree.dev("exit 7", code=7)
+    tree.sh("echo fixed >index.html")
+    tree.dev("true")
+
+
+def test_the_machine_follows_changed_permissions(tree):
+    tree.dev("true")
+    for mode in ["600", "644"]:
+        tree.sh(f"chmod {mode} text")
+        assert tree.dev("stat -c %a text") == f"{mode}\n"
+
+
+def test_many_files_cost_few_flushes(tree):
+    flushes = "awk '$3 == \"vda\" { print $19 }' /proc/diskstats"
+    before = int(tree.dev(flushes))
+    tree.sh("mkdir many; for n in $(seq 400); do echo $n >many/$n; done")
+    assert int(tree.dev(flushes)) - before < 40
 
 
 def test_an_undo_keeps_what_requests_have_stored(tree):
@@ -276,11 +356,16 @@ def test_ignore_rules_hide_no_work(tree):
 
 
 def test_a_build_is_never_stale_and_shares_no_private_file(tree):
-    for instruction in ["COPY . /srv", "RUN mkdir -p /srv && cp index.html /srv"]:
+    for instruction, rebuild in [("COPY . /srv", None), ("RUN mkdir -p /srv && cp index.html /srv", ["index.html"])]:
         (tree / "Dockerfile").write_text(DOCKERFILE + instruction)
+        tree.set(rebuild=rebuild)
         for text in ["one", "two"]:
             tree.sh(f"echo {text} >index.html")
             assert tree.dev("cat /srv/index.html") == f"{text}\n"
+
+    tree.set(rebuild=None)
+    tree.dev("true", code=2)
+    assert "rebuild = [" in tree.errors
 
     (tree / "Dockerfile").write_text(DOCKERFILE)
     tree.sh("""echo 'refresh = "cat index.html >>/migrated"' >>forkypig.toml; echo secret >.env""")
@@ -302,6 +387,7 @@ def test_a_build_is_never_stale_and_shares_no_private_file(tree):
 def test_what_a_build_does_to_the_worktrees_files_is_not_undone_in_silence(tree):
     (tree / "Dockerfile").write_text(DOCKERFILE + "RUN chmod +x start && echo built >>text\n")
     (tree / "start").write_text("#!/bin/sh\necho started\n")
+    tree.set(rebuild=[])
     tree.dev("./start", code=1)
     assert "chmod +x start" in tree.errors
     tree.sh("chmod +x start")
@@ -316,10 +402,11 @@ def test_theirs_says_what_it_discards(tree):
     assert [line.split()[1] for line in tree.errors.splitlines() if "discarded" in line] == ["index.html", "text"]
 
 
-def test_the_files_belong_to_the_user_of_a_dockerfile_without_copy(tree):
-    (tree / "Dockerfile").write_text(DOCKERFILE.partition("COPY")[0] + "USER 1000:100\n")
+@pytest.mark.parametrize("start", [DOCKERFILE.partition("COPY")[0], DOCKERFILE], ids=["without_copy", "with_copy"])
+def test_the_files_belong_to_the_user_of_a_dockerfile(tree, start):
+    (tree / "Dockerfile").write_text(start.replace("mkdir cache", "mkdir cache src") + "USER 1000:100\n")
     tree.sh("mkdir src; echo a >src/a")
-    assert tree.dev("echo b >>src/a; touch new; stat -c %u:%g text src") == "1000:100\n1000:100\n"
+    assert tree.dev("echo b >>src/a; touch src/new; stat -c %u:%g text src") == "1000:100\n1000:100\n"
 
 
 def test_a_command_does_not_bring_back_a_slower_ones_write_over_an_edit(tree):
@@ -331,7 +418,7 @@ def test_a_command_does_not_bring_back_a_slower_ones_write_over_an_edit(tree):
     second = tree.pausing("true")
     print(file=slow.stdin, flush=True)
     assert slow.stdout.readline() == "written\n"
-    assert second.communicate()[1].count("conflict  ") == 3
+    assert second.communicate()[1].count("conflict  ") == 2
     assert tree.sh("tail -n 1 text; cat new; [ ! -e index.html ]") == "local\nmy notes\n"
 
     assert "conflict  new" in slow.communicate("\n")[1]
@@ -399,12 +486,10 @@ def test_an_undo_between_two_execs_leaves_the_worktree_alone(tree):
     tree.fp("undo", ".", "2")
     assert tree.fp("cp", ".:/app/text", "-").endswith("first\n")
 
-    # Work after the undo comes back, even if its files are old.
+    # Work after the undo comes back, even if its files are old, and the machine has slept since.
     execute("touch later; mv dir moved")
-    tree.dev("true", code=1)
-    assert "never come back: draft, new/draft, text" in tree.errors and tree.sh("git status --short") == ""
-    assert tree.fp("dev", "--ours", "--", "sh", "-ec", "[ ! -e draft ]; cat index.html") == "two\n"
-    assert tree.errors.count("is discarded") == 3
+    tree.fp("vm", "suspend", ".")
+    assert tree.dev("[ ! -e draft ]; cat index.html") == "two\n"
     assert tree.sh("git status --short") == " D dir/a\n?? later\n?? moved/\n"
 
     # So does a step that has never come back, after a redo.
@@ -415,15 +500,12 @@ def test_an_undo_between_two_execs_leaves_the_worktree_alone(tree):
     tree.dev("true")
     assert (tree / "second").exists()
 
-    # Only the user can know that an old version is work.
-    tree.sh("echo '*.csv' >>.gitignore")
-    tree.dev("echo results >r.csv")
-    tree.dev("echo later >>text")
+    # The user can ask for the old versions.
+    tree.dev("echo results >results")
+    tree.dev("rm results")
     tree.fp("undo", ".")
-    tree.sh("sed -i /csv/d .gitignore")
-    tree.dev("true", code=1)
     tree.fp("dev", "--theirs")
-    assert tree.sh("cat r.csv") == "results\n"
+    assert tree.sh("cat results") == "results\n"
 
 
 def test_a_boot_does_not_hide_an_undo(tree):
@@ -441,138 +523,16 @@ def test_a_boot_does_not_hide_an_undo(tree):
     for _ in range(2):
         tree.fp("vm", "restart", ".")
         tree.dev("true", code=1)
-        assert "never come back: index.html, text" in tree.errors and tree.sh("git status --short") == ""
+        assert "before its undo: index.html, later, text" in tree.errors and tree.sh("git status --short") == ""
     tree.fp("dev", "--ours")
-    assert tree.sh("git status --short") == "?? later\n"
+    assert tree.sh("git status --short") == ""
 
-    # Without an undo, all is new work, even if nothing dates it.
+    # Without an undo, all is new work.
     tree.dev("true")
     execute("mv dir moved; rm text")
     tree.fp("vm", "restart", ".")
     tree.dev("true")
-    assert tree.sh("git status --short") == " D dir/a\n D text\n?? later\n?? moved/\n"
-
-
-def test_a_new_machine_keeps_the_users_settings(tree):
-    def settings():
-        [vm] = data("vm", "ls")["items"]
-        is_protected = vm["ha"] in ["arming", "restore"]
-        return [is_protected, *(vm.get(key) for key in ["network", "expiresAt", "sleepAfterMs", "checkpoints"])]
-
-    # A policy that has come from the build follows the build.
-    tree.dev("true")
-    tree.sh("""sed -i 's/"--disk"/"--allow", "example.org:443", &/' forkypig.toml""")
-    tree.fp("dev", "--fresh")
-    assert "for a day" in tree.errors and "example.org" in tree.fp("vm", "egress", ".")
-
-    for command in ["vm egress . --egress none", "vm protect . --ha restore", "keep vm . --forever",
-                    "vm sleep . --never", "checkpoints on . --keep 7", "vm expose . 8000"]:
-        tree.fp(*command.split())
-    before = settings()
-    assert before[0]
-    for lost in [["exposed ports"], []]:
-        tree.fp("dev", "--fresh")
-        assert re.findall("old one's (.*)", tree.errors) == lost
-        saved = re.search(r"fork @(\S+)`", tree.errors)[1]
-        assert settings() == before and not data("snapshot", "show", saved).get("expiresAt")
-
-
-def test_rules_of_the_user_do_not_keep_a_machine_open_or_from_starting(tree):
-    tree.dev("true")
-    tree.fp("vm", "egress", ".", "--deny", "bad.example.test")
-    tree.sh("""sed -i 's/"--disk"/"--egress", "none", &/' forkypig.toml""")
-    tree.fp("dev", "--fresh")
-    policy = tree.fp("vm", "egress", ".")
-    assert "bad.example.test" in policy and "public" not in policy
-
-    tree.sh("echo value | $FPAGENT secret create TOKEN")
-    tree.fp("vm", "egress", ".", "--inject", "api.example.test=Authorization: {{TOKEN}}")
-    tree.fp("secret", "rm", "TOKEN")
-    tree.fp("dev", "--fresh", code=1)
-    assert "vm egress ." in tree.errors and "--rm" not in tree.errors
-    tree.fp("vm", "egress", ".", "--egress", "none")
-    tree.fp("dev", "--fresh")
-
-
-def test_the_next_command_finishes_an_interrupted_replacement(tree, tmp_path):
-    tree.sh("""sed -i 's/"--disk"/"--egress", "all", &/' forkypig.toml""")
-    tree.dev("true")
-    tree.fp("vm", "protect", ".", "--ha", "restore")
-    [old] = data("vm", "ls")["items"]
-    tree.sh("sed -i s/all/public/ forkypig.toml")
-
-    # From just before its fork, the command runs in short turns, so that it is killed before it has finished.
-    def has_forked():
-        replacing.send_signal(signal.SIGCONT)
-        time.sleep(0.005)
-        replacing.send_signal(signal.SIGSTOP)
-        assert replacing.poll() is None, replacing.communicate()
-        return any(vm["name"] == old["name"] and vm["id"] != old["id"] for vm in data("vm", "ls")["items"])
-
-    replacing = tree.start("dev", "--", "true")
-    while not any(tmp_path.rglob("unfinished")):
-        assert replacing.poll() is None, replacing.communicate()
-        time.sleep(0.001)
-    until(has_forked)
-    replacing.kill()
-    replacing.communicate()
-
-    tree.dev("true")
-    assert data("vm", "show", old["name"])["ha"] in ["arming", "restore"]
-    tree.sh("sed -i s/public/none/ forkypig.toml")
-    tree.dev("true")
-    assert "public" not in tree.fp("vm", "egress", ".")
-
-
-@contextmanager
-def halted_replacement(tree, option):
-    """Halts `dev` while the new machine's entry point starts. The Dockerfile's READY must take a moment."""
-    replacing = tree.start("dev", option)
-    assert any("starting the entry point" in line for line in replacing.stderr)
-    replacing.send_signal(signal.SIGSTOP)
-    try:
-        yield replacing
-    finally:
-        replacing.send_signal(signal.SIGCONT)
-
-
-def test_a_command_that_starts_during_a_replacement_is_not_killed(tree):
-    tree.sh("echo READY sleep 3 >>Dockerfile")
-    tree.dev("true")
-    with halted_replacement(tree, "--rebuild") as replacing:
-        running = tree.start("exec", ".", "-i", "--", "sh", "-c", "echo started; read line; echo $line")
-        assert running.stdout.readline() == "started\n", running.communicate()
-    assert "another command is running" in replacing.communicate()[1]
-    assert running.communicate("alive\n")[0] == "alive\n"
-
-
-def test_the_entry_point_of_a_new_machine_starts_with_the_users_policy(tree):
-    with HTTPServer(("127.0.0.1", 0), SimpleHTTPRequestHandler) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        address = f"10.0.2.2:{server.server_port}"
-        tree.sh(f"""sed -i 's/"--disk"/"--allow", "{address}", &/' forkypig.toml; sed -i /^CMD/d Dockerfile""")
-        with (tree / "Dockerfile").open("a") as file:
-            file.write(f"CMD wget -q -O /page http://{address}/; echo $? >/status; sleep 600\nREADY test -s /status\n")
-        tree.commit()
-        assert tree.dev("cat /status") == "0\n"
-
-        tree.fp("vm", "egress", ".", "--egress", "none")
-        tree.fp("dev", "--fresh")
-        assert tree.dev("cat /status") == "1\n"
-
-        # Another worktree gets no start that had this policy.
-        assert tree.add("other").dev("cat /status") == "0\n"
-        server.shutdown()
-
-
-def test_a_policy_that_is_narrowed_during_a_replacement_stays_narrow(tree):
-    tree.sh("""sed -i 's/"--disk"/"--allow", "example.org:443", &/' forkypig.toml; echo READY sleep 3 >>Dockerfile""")
-    tree.dev("true")
-    tree.fp("vm", "egress", ".", "--egress", "public")
-    with halted_replacement(tree, "--fresh") as replacing:
-        tree.fp("vm", "egress", ".", "--allow", "example.org:443")
-    replacing.communicate()
-    assert replacing.returncode == 0 and "public" not in tree.fp("vm", "egress", ".")
+    assert tree.sh("git status --short") == " D dir/a\n D text\n?? moved/\n"
 
 
 def test_the_entry_point_gets_its_stop_signal(tree):
@@ -592,13 +552,30 @@ except KeyboardInterrupt:
         assert tree.dev("cat /database") == "saved\n"
 
 
+def test_an_entry_point_that_has_ended_is_named_and_started_again(tree):
+    (tree / "httpd").write_text("""#!/bin/sh
+        echo "$(grep -c a.b=c /proc/$$/environ) $(cat index.html)" >>/starts
+        sleep 600 & echo $! >/child; read line </go; exit 3""")
+    tree.sh("chmod +x httpd; echo 'ENV PATH=/app:$PATH a.b=c' >>Dockerfile")
+    tree.sh("sed -i '/^WORKDIR/iRUN mkfifo /go' Dockerfile")
+    tree.sh("""echo 'CMD ["httpd"]' >>Dockerfile; echo READY test -s /child >>Dockerfile""")
+    child = tree.dev("cat /child; rm /child; echo >/go").strip()
+    until(lambda: tree.dev("true") or "entry point has ended with exit code 3" in tree.errors)
+
+    assert tree.fp("dev", "--restart", "--", "sh", "-ec", f"! kill -0 {child}; wc -l </starts") == "2\n"
+    assert "has ended" not in tree.errors
+    tree.dev("echo >/go")
+    tree.sh("echo two >index.html")
+    until(lambda: tree.dev("tail -n 1 /starts") == "1 two\n")
+
+
 def test_a_deleted_file_leaves_no_copy_in_the_machine(tree):
     copies = "cat /var/lib/forkypig/mirror/texts | tr -d '\\0' | grep -c password || true"
     tree.sh("echo password one >one; echo password two >two")
     assert tree.dev(copies) == "2\n"
     tree.sh("rm one")
     running = tree.pausing("true")
-    tree.sh("rm two")
+    tree.sh("echo harmless >two")
     assert tree.dev(copies) == "1\n"
     running.communicate()
     assert tree.dev(copies) == "0\n"

@@ -40,6 +40,11 @@ fn each_worktree_has_a_machine_and_is_never_harmed() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_replacement_keeps_what_the_user_has_declared() -> anyhow::Result<()> {
+    pytest("dev/test_replacements.py")
+}
+
+#[test]
 fn both_trees_equal_a_model_after_random_steps() -> anyhow::Result<()> {
     pytest("dev/test_model.py")
 }

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 pub(crate) use client::diff::garbled;
-use client::{diff::Program, failure::Failure, reach::Reach};
+use client::{diff::Program, failure::Failure, progress::Progress, reach::Reach};
 use parking_lot::Mutex;
 use tree::{
     Applied, Chunk, Commit, IgnoreFiles, Kind, MAX_TEXT, Mounts, Node, Piece, Place, Reply,
@@ -293,6 +293,14 @@ impl Handle {
         contents: &[(&[u8], Node)],
         target: &mut Self,
     ) -> Result<Vec<Chunk>, Failure> {
+        let bytes: u64 = contents.iter().map(|(_, node)| node.size).sum();
+        let progress = if bytes > 8 * CHUNK || contents.len() > BATCH {
+            Progress::bytes(format!("copying {} files", contents.len()), bytes)
+        } else {
+            Progress::none()
+        };
+        let mut done = 0;
+
         let all = contents
             .iter()
             .flat_map(|(path, node)| ranges(node.size).map(move |range| (*path, node.hash, range)));
@@ -320,6 +328,8 @@ impl Handle {
                 return Ok(chunks.collect());
             }
             target.put(chunks.collect()).await?;
+            done += size;
+            progress.at(done);
         }
         Ok(Vec::new())
     }

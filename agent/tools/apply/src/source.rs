@@ -36,6 +36,8 @@ pub struct Source {
     pub changed: BTreeMap<Vec<u8>, bool>,
     /// The mount points at which the two sides have different file systems. The empty path is one at or above the root.
     pub mounts: BTreeSet<Vec<u8>>,
+    /// Deleted files that are known to have moved to paths which are not among the changes.
+    pub moved_away: BTreeSet<Vec<u8>>,
     /// The absolute path of the root in both guests.
     pub root: Vec<u8>,
     /// Set if the root is the parent of what the user has named: that name.
@@ -123,6 +125,7 @@ impl Source {
                 .map(|one| Ok((one.vm.clone(), moment(&one.snapshot)?)))
                 .collect::<Result<_, Failure>>()?,
             at: moment(&forks.lease)?,
+            moved_away: BTreeSet::new(),
             only: None,
             warnings: forks.warnings.clone(),
         })

@@ -61,7 +61,7 @@ impl CopiedFiles {
         let mut bundle = Bundle::default();
         for source in &transfer.sources {
             bundle.append(match source {
-                TransferSource::Path(url) if transfer.is_add && is_remote(url) => {
+                TransferSource::Path(url) if transfer.is_add && git::is_remote(url) => {
                     let fetched = fetch(url, &transfer, &work).await;
                     fetched.map_err(|failure| about(url, &failure))?
                 }
@@ -125,10 +125,6 @@ impl CopiedFiles {
         };
         unpack(machine, bundle, &self.transfer, &work).await
     }
-}
-
-fn is_remote(source: &str) -> bool {
-    source.contains("://") || git::is_repository(source)
 }
 
 fn list(

@@ -291,6 +291,17 @@ pub async fn cached<'a>(
     steps.end().await
 }
 
+/// Returns the snapshot that [`cached`] has stored for `inputs`, if there is one.
+pub async fn find_cached(
+    cluster: Cluster<'_>,
+    cache: CacheOptions,
+    inputs: &Value,
+) -> Result<Option<String>, Failure> {
+    let mut steps = Steps::after(cluster, cache, String::new());
+    let is_found = !cache.is_skipped && steps.reuse(&cache_name(inputs)).await?;
+    Ok(is_found.then_some(steps.snapshot))
+}
+
 /// Lets the following programs change `/etc/machine-id`.
 pub(crate) async fn free_machine_id(machine: &RunningVm<'_>) -> Result<(), Failure> {
     machine

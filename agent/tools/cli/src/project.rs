@@ -21,6 +21,7 @@ pub const FILE: &str = "forkypig.toml";
 pub const EXAMPLE: &str = r#"build = "Dockerfile"     # or a Compose file
 dir = "/app"             # where the files go; by default, the WORKDIR
 ports = [8000]
+# keep = ["/var/lib/postgresql"]
 # rebuild = ["requirements.txt"]
 # refresh = "python manage.py migrate"
 # options = ["--memory", "4G"]
@@ -39,6 +40,8 @@ pub struct Settings {
     pub ports: Vec<NonZeroU16>,
     pub rebuild: Option<Vec<Spanned<String>>>,
     pub refresh: Option<String>,
+    /// What a replacement carries over, besides volumes. `!` excepts a path or a volume, and the empty list all volumes.
+    pub keep: Option<Vec<Spanned<String>>>,
     /// Options of `image build`.
     pub options: Option<Spanned<Vec<String>>>,
 }
@@ -221,6 +224,17 @@ impl Project {
         {
             return Err(project.mistake(dir, "`dir` must be an absolute path, such as /app"));
         }
+        for (path, entry) in project.kept() {
+            let path = Path::new(path);
+            let problem = if path.file_name().is_none() || path.iter().any(|part| part == "..") {
+                "`keep` takes paths such as /var/lib/postgresql, or such as data below the project"
+            } else if path.is_absolute() && project.is_compose() {
+                "with Compose, `keep` takes paths below the project; put a service's own data into a named volume"
+            } else {
+                continue;
+            };
+            return Err(project.mistake(entry, problem));
+        }
         match (dir, service) {
             (_, Some(service)) if !project.is_compose() => {
                 Err(project.mistake(service, "only a Compose project has services"))
@@ -235,6 +249,23 @@ impl Project {
 
     pub fn mistake<T>(&self, value: &Spanned<T>, problem: &str) -> Failure {
         mistake(&self.text, value.span().start, problem)
+    }
+
+    /// The paths that `keep` names, each with its entry.
+    pub fn kept(&self) -> impl Iterator<Item = (&str, &Spanned<String>)> {
+        let entries = self.settings.keep.iter().flatten();
+        let kept = entries.filter(|entry| !entry.get_ref().starts_with('!'));
+        kept.map(|entry| (entry.get_ref().trim_end_matches('/'), entry))
+    }
+
+    /// True if `keep` has `!` and this name.
+    pub fn drops(&self, name: &str) -> bool {
+        let mut entries = self.settings.keep.iter().flatten();
+        entries.any(|entry| entry.get_ref().trim_end_matches('/').strip_prefix('!') == Some(name))
+    }
+
+    pub fn keeps_nothing(&self) -> bool {
+        self.settings.keep.as_ref().is_some_and(Vec::is_empty)
     }
 
     pub fn is_compose(&self) -> bool {
@@ -288,6 +319,7 @@ mod tests {
             ("ports = [0]", "nonzero"),
             ("ports = 80", "sequence"),
             ("dir = 'app'", "absolute"),
+            ("keep = ['.']", "`keep` takes paths"),
             ("service = 'web'", "only a Compose project"),
             ("refresh = \"make", "string"),
         ] {

@@ -401,7 +401,8 @@ fn header_of(item: &Item, owner: Option<(u64, u64)>, mode: Option<&str>) -> io::
     Ok(header)
 }
 
-fn is_archive(path: &Path) -> bool {
+/// True if `ADD` would unpack this file.
+pub fn is_archive(path: &Path) -> bool {
     path.is_file()
         && File::open(path)
             .and_then(archive::decompress)

@@ -1,7 +1,6 @@
 //! The folder from which a build copies files, without those that its `.dockerignore` names.
 
 use std::{
-    collections::BTreeSet,
     fs::{self, File, Permissions},
     io,
     os::unix::fs::{PermissionsExt as _, symlink},
@@ -23,15 +22,16 @@ const MATCHING: MatchOptions = MatchOptions {
     require_literal_leading_dot: false,
 };
 
+/// Puts the files for a source of an instruction into the folder, just before the build looks for them.
+pub type Supplier = Box<dyn Fn(&str) -> io::Result<()> + Send + Sync>;
+
 /// The folder of a build. All paths are relative to it.
-#[derive(Debug)]
 pub struct Context {
     root: PathBuf,
     /// `root` without links. A node's worker cannot use this path, because it may not enter the folders above its own.
     real_root: PathBuf,
     ignore: Ignore,
-    /// If set, all other paths are excluded too.
-    only: Option<BTreeSet<PathBuf>>,
+    supplier: Option<Supplier>,
 }
 
 impl Context {
@@ -47,21 +47,16 @@ impl Context {
             root: root.to_owned(),
             real_root: real_path(root)?,
             ignore,
-            only: None,
+            supplier: None,
         })
     }
 
-    /// Excludes all but `paths`, which must contain the folders above each of them.
-    pub fn limited_to(self, paths: Option<BTreeSet<PathBuf>>) -> Self {
+    /// Lets `supplier` fill the folder during the build.
+    pub fn supplied_by(self, supplier: Supplier) -> Self {
         Self {
-            only: paths,
+            supplier: Some(supplier),
             ..self
         }
-    }
-
-    fn is_listed(&self, path: &Path) -> bool {
-        let path = path.strip_prefix(".").unwrap_or(path);
-        self.only.as_ref().is_none_or(|only| only.contains(path))
     }
 
     /// True if `.dockerignore` leaves out `path`, and all that may be below it.
@@ -72,6 +67,10 @@ impl Context {
 
     /// Returns the paths that match `source`. Only a source with wildcards may match nothing.
     pub fn find(&self, source: &str) -> io::Result<Vec<PathBuf>> {
+        if let Some(supply) = &self.supplier {
+            supply(source)?;
+        }
+
         let root = Pattern::escape(&self.root.to_string_lossy());
         let paths = glob::glob_with(&format!("{root}/{}", pattern(source)?), MATCHING);
         let mut found = Vec::new();
@@ -85,14 +84,7 @@ impl Context {
                 continue;
             }
             let path = path.strip_prefix(&self.root).map_err(io::Error::other)?;
-            if !self.is_listed(path) && !source.contains(['*', '?', '[']) {
-                return Err(about(
-                    path,
-                    &invalid("Git ignores it, or it is empty, so the build does not get it"),
-                ));
-            }
-            if self.is_listed(path) && (!self.ignore.ignores(path) || !self.below(path)?.is_empty())
-            {
+            if !self.ignore.ignores(path) || !self.below(path)?.is_empty() {
                 found.push(path.to_owned());
             }
         }
@@ -100,6 +92,7 @@ impl Context {
             let problem = invalid(
                 "the directory of the build has no such file, or .dockerignore excludes it",
             );
+            let problem = io::Error::new(io::ErrorKind::NotFound, problem);
             return Err(about(source.as_ref(), &problem));
         }
         Ok(found)
@@ -122,18 +115,17 @@ impl Context {
     }
 
     /// Follows the links in a path. They must not lead to other files of the user.
-    pub(crate) fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+    pub fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         match real_path(&self.root.join(path))?.strip_prefix(&self.real_root) {
-            Ok(real) if real == path || self.is_listed(real) && !self.ignore.ignores(real) => {
-                Ok(real.to_owned())
-            }
+            Ok(real) if real == path || !self.ignore.ignores(real) => Ok(real.to_owned()),
             _ => Err(invalid(
                 "the link leads out of the directory of the build, or to an excluded file",
             )),
         }
     }
 
-    pub(crate) fn absolute(&self, path: &Path) -> PathBuf {
+    /// Returns where `path` is on this computer.
+    pub fn absolute(&self, path: &Path) -> PathBuf {
         self.root.join(path)
     }
 
@@ -156,7 +148,7 @@ impl Context {
         let entries = fs::read_dir(self.absolute(path)).map_err(|error| about(path, &error))?;
         let children = entries.map(|entry| Ok(path.join(entry?.file_name())));
         let mut children = children.collect::<io::Result<Vec<_>>>()?;
-        children.retain(|child| self.is_listed(child) && !is_excluded(child));
+        children.retain(|child| !is_excluded(child));
         children.sort();
         for child in children {
             let below = self.below_except(&child, is_excluded)?;
@@ -262,7 +254,7 @@ mod tests {
             .unwrap();
         archive.finish().unwrap();
 
-        let error = Context::from_archive(&path, &scratch).unwrap_err();
+        let error = Context::from_archive(&path, &scratch).err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
         assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
     }

@@ -8,6 +8,11 @@ use std::{
 
 use crate::{archive::inside, scratch::Scratch};
 
+/// True if a source of `ADD` is a URL or a repository.
+pub fn is_remote(source: &str) -> bool {
+    source.contains("://") || is_repository(source)
+}
+
 /// Returns whether a source of `ADD` is a repository.
 pub fn is_repository(url: &str) -> bool {
     let address = url.split('#').next().unwrap_or(url);

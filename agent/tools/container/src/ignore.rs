@@ -46,7 +46,7 @@ impl Ignore {
     }
 
     /// The last rule that matches the path, or a folder above it, decides.
-    pub(crate) fn ignores(&self, path: &Path) -> bool {
+    pub fn ignores(&self, path: &Path) -> bool {
         let last = self.0.iter().rfind(|rule| {
             let mut named = path.ancestors().filter(|path| path.file_name().is_some());
             named.any(|path| rule.regex.is_match(&path.to_string_lossy()))

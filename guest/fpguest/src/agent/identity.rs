@@ -40,7 +40,7 @@ use crate::state_directory;
 /// The clock is set if it differs from the host's clock by at least this much.
 const MIN_CLOCK_ERROR: Duration = Duration::from_millis(1);
 /// The file in the state directory that contains the guest's incarnation.
-const INCARNATION: &str = "incarnation";
+pub const INCARNATION: &str = "incarnation";
 /// The file in the state directory that contains the last incarnation whose follow-up steps are complete.
 const SETTLED: &str = "settled";
 /// The file in the state directory that is mounted over `/etc/machine-id`.

@@ -10,7 +10,7 @@ mod first_boot;
 mod forward;
 mod grow;
 mod hooks;
-mod identity;
+pub mod identity;
 mod inspect;
 pub mod kernel;
 mod late_timers;

@@ -4,7 +4,7 @@
 //! of them. The kernel kills them when the entry point ends. A new agent then tells the host the exit code.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io,
     os::fd::AsFd as _,
     process::{Command, Stdio},
@@ -47,11 +47,10 @@ impl Container {
 
     /// The image's stop signal, if the entry point handles it. The kernel drops any other signal to a process 1.
     pub fn handled_stop_signal(entry_point: &Program) -> Option<i32> {
-        let runs = fs::read_link("/proc/1/exe").is_ok_and(|file| file.as_os_str() != PROGRAM);
         let config = or_log("cannot read the stop signal", Config::load()).flatten();
         let signal = config.and_then(|config| config.stop_signal());
         let signal = signal.unwrap_or(libc::SIGTERM);
-        (runs && entry_point.handles(signal)).then_some(signal)
+        (!entry_point.is_ours() && entry_point.handles(signal)).then_some(signal)
     }
 
     /// Makes later children start outside the namespace.
@@ -65,16 +64,17 @@ impl Container {
     /// Handles the end of the entry point. Returns how to shut the machine down, unless the host does that.
     pub fn ended(self, status: WaitStatus) -> Option<Ending> {
         self.leave();
-        let code = match status.terminating_signal() {
+        match status.terminating_signal() {
             // These stand for calls of reboot(2) in the namespace.
             Some(libc::SIGHUP) => return Some(Ending::Reboot),
             Some(libc::SIGINT) => return Some(Ending::PowerOff),
-            Some(signal) => BY_SIGNAL + signal,
-            None => status.exit_status().unwrap_or_default(),
-        };
+            _ => {}
+        }
         or_log("cannot skip the hooks", agent::skip_follow_up());
         let mut command = Command::new("/dev/.forkypig/exit");
-        command.arg(code.to_string()).stdin(Stdio::null());
+        command
+            .arg(exit_code(status).to_string())
+            .stdin(Stdio::null());
         or_log(
             "cannot drain the console",
             rustix::termios::tcdrain(io::stdout()),
@@ -83,4 +83,10 @@ impl Container {
             .is_none()
             .then_some(Ending::PowerOff)
     }
+}
+
+/// As a shell reports it.
+pub fn exit_code(status: WaitStatus) -> i32 {
+    let by_signal = status.terminating_signal().map(|signal| BY_SIGNAL + signal);
+    by_signal.or(status.exit_status()).unwrap_or_default()
 }

@@ -14,7 +14,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use fp_guest::shutdown::{KILLED, PROGRAM_TIMEOUT};
+use fp_guest::{
+    container::EntryPoint,
+    shutdown::{KILLED, PROGRAM_TIMEOUT},
+};
 use rustix::{
     fs::sync,
     mount::{MountFlags, mount_remount},
@@ -56,7 +59,15 @@ pub fn machine(
 
     let mut late = end_programs(signals);
     if let Some(container) = &container {
-        late.extend(end_entry_point(container, signals));
+        if EntryPoint::load().is_some() {
+            // The supervisor might start the entry point again.
+            let _has_ended = kill_process(container.first, Signal::STOP);
+        }
+        late.extend(end_entry_point(signals));
+
+        // The agent and the client of volumes end with process 1.
+        sync();
+        let _has_ended = kill_process(container.first, Signal::KILL);
     }
     if !late.is_empty() {
         alert(&format!("{KILLED}{}", late.join(", ")));
@@ -107,23 +118,13 @@ pub(super) fn end_programs(signals: &Signals) -> Vec<String> {
 }
 
 /// Returns the names of the programs that did not end in time.
-fn end_entry_point(container: &Container, signals: &Signals) -> Vec<String> {
+pub(super) fn end_entry_point(signals: &Signals) -> Vec<String> {
     let begun = Instant::now();
     let entry_point = Program::entry_point();
-    let is_supervised = entry_point != Program::FIRST;
-    if is_supervised {
-        // The supervisor would start the entry point again.
-        let _has_ended = kill_process(container.first, Signal::STOP);
-    }
-
     let stop_signal = Container::handled_stop_signal(&entry_point);
     let ask = || stop_signal.is_some_and(|signal| entry_point.send(signal));
     if !entry_point.is_shell() && ask() {
-        let late = wait_for(vec![entry_point], PROGRAM_TIMEOUT, signals);
-        if is_supervised && late.is_empty() {
-            end_namespace(container);
-        }
-        return late;
+        return wait_for(vec![entry_point], PROGRAM_TIMEOUT, signals);
     }
 
     // A shell would end with the command that it waits for, or in its trap, and take its other children along.
@@ -138,14 +139,16 @@ fn end_entry_point(container: &Container, signals: &Signals) -> Vec<String> {
         let left = PROGRAM_TIMEOUT.saturating_sub(begun.elapsed()).max(GRACE);
         late.extend(wait_for(vec![entry_point], left, signals));
     }
-    end_namespace(container);
     late
 }
 
-/// The agent and the client of volumes end with process 1.
-fn end_namespace(container: &Container) {
-    sync();
-    let _has_ended = kill_process(container.first, Signal::KILL);
+/// Kills what is left of a supervised entry point.
+pub(super) fn kill_entry_point(signals: &Signals) {
+    wait_until(KILL_TIMEOUT, signals, || {
+        let left = Program::all().filter(Program::descends_from_entry_point);
+        left.filter(|program| program.send(libc::SIGKILL)).count() == 0
+    });
+    reap(|_, _| ());
 }
 
 /// Asks programs to end. Returns the names of those that did not end in time.

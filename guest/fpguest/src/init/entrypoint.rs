@@ -1,12 +1,16 @@
 //! `fpguest entrypoint`: process 1 in the PID namespace of a container image. It reaps orphans until it is told to
 //! start, and then becomes the image's program. So programs that a build has left running share the namespace with that
-//! program.
+//! program. In the machine of a worktree, it remains, as the program's [`Supervisor`].
 //!
 //! The program's terminal is the VM's console, so an image whose command is a shell keeps running.
 
-use std::{fs, io, os::unix::process::CommandExt as _, process::exit};
+use std::{
+    fs, io,
+    os::unix::process::CommandExt as _,
+    process::{Command, exit},
+};
 
-use fp_guest::container::Config;
+use fp_guest::container::{Config, EntryPoint};
 use rustix::{
     mount::{MountFlags, mount},
     system::{RebootCommand, reboot},
@@ -14,16 +18,17 @@ use rustix::{
 };
 
 use super::{
-    end::{end_programs, reap},
+    end::{end_entry_point, end_programs, reap},
     plan::{self, Ending},
     programs::ENTRY_POINT_SLACK,
     start::{TERMINAL, open},
+    supervisor::Supervisor,
     sys::{START, Signals, lead_session},
 };
 use crate::{agent::users::User, state_directory};
 
 /// Exit code for a program that cannot be started, as in a shell.
-const NOT_STARTED: i32 = 127;
+pub(super) const NOT_STARTED: i32 = 127;
 /// The names under which images start systemd.
 const SYSTEMD: [&str; 4] = [
     "/sbin/init",
@@ -38,41 +43,69 @@ pub fn run() -> io::Result<()> {
         return Err(io::Error::other("only `fpguest init` can start this"));
     }
     let signals = Signals::block();
+    let mut supervisor: Option<Supervisor> = None;
     loop {
-        reap(|_, _| ());
+        reap(|process, status| {
+            if let Some(supervisor) = &mut supervisor {
+                supervisor.note_end(process, status);
+            }
+        });
+        if let Some(supervisor) = supervisor.as_mut().filter(|one| one.is_due()) {
+            supervisor.restart(&signals);
+        }
+
         let Some(signal) = signals.wait(None) else {
             continue;
         };
-        let ending = plan::ending(signal);
-        if ending.is_some() {
+        if let Some(ending) = plan::ending(signal) {
             end_programs(&signals);
+            if supervisor.is_some() {
+                end_entry_point(&signals);
+            }
+            // In a PID namespace, this call ends its first process, and its parent learns which call it was.
+            reboot(match ending {
+                Ending::Reboot => RebootCommand::Restart,
+                Ending::PowerOff | Ending::Halt => RebootCommand::PowerOff,
+            })?;
         }
-        match ending {
-            // In a PID namespace, these calls end its first process, and its parent learns which call it was.
-            Some(Ending::Reboot) => reboot(RebootCommand::Restart)?,
-            Some(Ending::PowerOff | Ending::Halt) => reboot(RebootCommand::PowerOff)?,
-            None if signal == START => {
-                if let Err(error) = start() {
+
+        match (signal, &mut supervisor) {
+            (START, None) => {
+                supervisor = start().unwrap_or_else(|error| {
                     eprintln!("fpguest: cannot start the entry point: {error}");
                     exit(NOT_STARTED);
-                }
+                });
             }
-            None => {}
+            (EntryPoint::CHANGED, Some(supervisor)) => supervisor.note_change(),
+            (EntryPoint::RESTART, Some(supervisor)) => supervisor.restart(&signals),
+            _ => {}
         }
     }
 }
 
-/// Returns if the image has no program.
-fn start() -> io::Result<()> {
+/// Becomes the image's program. Returns if the image has none, or if it is supervised.
+fn start() -> io::Result<Option<Supervisor>> {
     let config = Config::load()?.ok_or_else(|| io::Error::other("this is no container image"))?;
+    if config.program().is_empty() {
+        return Ok(None);
+    }
+    set_current_timer_slack(Some(ENTRY_POINT_SLACK))?;
+    if config.is_supervised {
+        return Ok(Some(Supervisor::start(config)));
+    }
+    launch(&config, |command| Err(command.exec()))
+}
+
+/// Prepares the image's program, and passes it to `run`.
+pub(super) fn launch<T>(config: &Config, run: fn(&mut Command) -> io::Result<T>) -> io::Result<T> {
     let [program, arguments @ ..] = &config.program()[..] else {
-        return Ok(());
+        return Err(io::ErrorKind::NotFound.into());
     };
     let user = User::find(&config.user).map_err(io::Error::other)?;
     let console = open(TERMINAL)?;
     // Many programs open /dev/stdout.
     user.own(&console)?;
-    let mut command = user.command(program.as_ref(), Some(&config));
+    let mut command = user.command(program.as_ref(), Some(config));
     // As Docker does for a container with a terminal.
     if config.variables().all(|(name, _)| name != "TERM") {
         command.env("TERM", "xterm");
@@ -87,9 +120,7 @@ fn start() -> io::Result<()> {
         .stdin(console.try_clone()?)
         .stdout(console.try_clone()?)
         .stderr(console);
-    set_current_timer_slack(Some(ENTRY_POINT_SLACK))?;
-    let error = lead_session(&mut command).exec();
-    Err(io::Error::other(format!("{program}: {error}")))
+    run(lead_session(&mut command)).map_err(|error| io::Error::other(format!("{program}: {error}")))
 }
 
 /// Puts `/run` into memory. systemd would do that, too, but hide the link to the agent's directory.

@@ -3,22 +3,18 @@
 //! In a container, `/proc` shows other process ids than the first process knows. So a program is named by its directory
 //! in `/proc`, which also accepts signals.
 
-use std::{
-    fs::{self, File},
-    num::NonZeroU64,
-    path::PathBuf,
-};
+use std::{fs::File, num::NonZeroU64, path::PathBuf};
 
-use fp_guest::processes::{self, Process};
+use fp_guest::{
+    container::{EntryPoint, PROGRAM},
+    processes::{self, Process},
+};
 
 use super::sys;
 
 /// The timer slack that marks the descendants of an entry point, in nanoseconds: one more than the default. Process 1
 /// also adopts the orphans of other programs, so the tree of processes cannot tell them apart.
 pub const ENTRY_POINT_SLACK: NonZeroU64 = NonZeroU64::new(50_001).unwrap();
-
-/// The supervisor of `fpagent dev` is process 1, and writes the process id of the image's own entry point here.
-const SUPERVISED: &str = "/dev/shm/.fpdev-pid";
 
 /// A process.
 #[derive(Clone, PartialEq, Eq)]
@@ -30,13 +26,15 @@ impl Program {
 
     /// Process 1, or the program that it supervises.
     pub fn entry_point() -> Self {
-        let id = fs::read_to_string(SUPERVISED).ok();
-        let supervised = id.and_then(|id| Some(Self(Process(id.trim().parse().ok()?))));
-        supervised
-            .filter(|program| {
-                program.parent() == Some(Self::FIRST) && program.descends_from_entry_point()
-            })
-            .unwrap_or(Self::FIRST)
+        match EntryPoint::load() {
+            Some(EntryPoint::Running(id)) => Self(Process(id)),
+            _ => Self::FIRST,
+        }
+    }
+
+    /// True for a process 1 that has not become the image's program.
+    pub fn is_ours(&self) -> bool {
+        self.0.link("exe").is_some_and(|file| file == *PROGRAM)
     }
 
     fn parent(&self) -> Option<Self> {

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use fp_guest::container::EntryPoint;
 use rustix::{
     mount::{MountFlags, mount},
     process::{Pid, ioctl_tiocsctty, setsid},
@@ -21,8 +22,10 @@ use rustix::{
 pub const START: i32 = libc::SIGWINCH;
 
 /// The signals to wait for: the end of a child process, and requests to start or to shut down.
-const AWAITED: [i32; 6] = [
+const AWAITED: [i32; 8] = [
     START,
+    EntryPoint::CHANGED,
+    EntryPoint::RESTART,
     libc::SIGCHLD,
     libc::SIGINT,
     libc::SIGTERM,

@@ -3,14 +3,15 @@
 //! | file | content |
 //! |---|---|
 //! | `journal` | An [`Entry`] for each update, after its length |
-//! | `texts` | The texts of the base and of [`Update::retained`], for merges with edits on the user's computer |
+//! | `texts` | The texts of the base, and the earlier ones that are retained, for merges with edits on the user's computer |
 //!
 //! Any other text is erased, because images and shares of the VM have this file too. New texts fill the gaps.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, HashSet},
     fs::{DirBuilder, File},
-    io::{self, Read as _, Write as _},
+    io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write as _},
     ops::Range,
     os::unix::fs::{DirBuilderExt as _, FileExt as _},
     path::Path,
@@ -22,8 +23,12 @@ use serde::{Deserialize, Serialize};
 use super::{Base, Revision, Update, revise};
 use crate::{
     message::{Hash, LENGTH, Piece, Place, decode, encode},
+    record::Held,
     root::{Root, read_range},
 };
+
+const MAX_GAPS: usize = 64;
+const APPEND_BUFFER: usize = 256 << 10;
 
 pub struct Journal {
     file: File,
@@ -89,10 +94,20 @@ impl Journal {
         Ok(journal)
     }
 
-    /// Records an update whose files are in `root` already.
-    pub fn append(&mut self, root: &mut Root, mut update: Update) -> io::Result<()> {
+    /// Records an update whose files are in `root` already. Of the texts that the base no longer has, only the `retained` stay.
+    pub fn append(
+        &mut self,
+        root: &mut Root,
+        mut update: Update,
+        held: &Held,
+        mut retained: Vec<Hash>,
+    ) -> io::Result<()> {
         let mut gaps = self.gaps();
-        let mut end = self.texts.metadata()?.len();
+        // Only the largest are tried, so that many files take no more time each than a few.
+        gaps.sort_by_key(|gap| Reverse(gap.end - gap.start));
+        gaps.truncate(MAX_GAPS);
+        let mut end = (&self.texts).seek(SeekFrom::End(0))?;
+        let mut appended = BufWriter::with_capacity(APPEND_BUFFER, &self.texts);
         let mut ranges = BTreeMap::new();
         for Revision { path, synced, .. } in &mut update.entries {
             let node = &mut synced.node;
@@ -102,13 +117,19 @@ impl Journal {
             {
                 continue;
             }
-            let mut text = Vec::new();
-            if root.read(path, &(0..node.size), &mut text).is_ok()
-                && blake3::hash(&text) == node.hash
+            let mut text = held.get(&node.hash).unwrap_or_default().to_vec();
+            if !text.is_empty()
+                || root.read(path, &(0..node.size), &mut text).is_ok()
+                    && blake3::hash(&text) == node.hash
             {
                 let gap = gaps.iter_mut().find(|gap| gap.end - gap.start >= node.size);
-                let next = gap.map_or(&mut end, |gap| &mut gap.start);
-                self.texts.write_all_at(&text, *next)?;
+                let next = if let Some(gap) = gap {
+                    self.texts.write_all_at(&text, gap.start)?;
+                    &mut gap.start
+                } else {
+                    appended.write_all(&text)?;
+                    &mut end
+                };
                 ranges.insert(node.hash, *next..*next + node.size);
                 *next += node.size;
             } else {
@@ -116,16 +137,16 @@ impl Journal {
                 node.is_text = false;
             }
         }
+        appended.flush()?;
+        drop(appended);
 
         // The next boot must not take an erased text for a retained one.
-        update
-            .retained
-            .retain(|hash| self.ranges.contains_key(hash));
+        retained.retain(|hash| self.ranges.contains_key(hash));
         let entry = Entry {
             token: update.token,
             revisions: update.entries,
             ranges,
-            retained: update.retained,
+            retained,
             notes: update.notes,
         };
         let length = self.file.metadata()?.len();
@@ -142,6 +163,10 @@ impl Journal {
 
         let unused = self.forget_unused();
         self.erase(unused)
+    }
+
+    pub fn has_retained(&self) -> bool {
+        !self.retained.is_empty()
     }
 
     /// Returns the ranges of the forgotten texts.
@@ -229,10 +254,12 @@ mod tests {
         };
         let update = Update {
             entries: vec![revision],
-            retained: retained.iter().map(|text| hash(text)).collect(),
             ..Update::default()
         };
-        journal.append(&mut root, update).unwrap();
+        let retained = retained.iter().map(|text| hash(text)).collect();
+        journal
+            .append(&mut root, update, &Held::default(), retained)
+            .unwrap();
     }
 
     fn hash(text: &str) -> Hash {

@@ -8,11 +8,13 @@
 //! were touched. It knows nothing of Git. It reports the names that it has never seen, and the client says which are ignored.
 
 #[cfg(target_os = "linux")]
+mod fanotify;
+#[cfg(target_os = "linux")]
 mod journal;
 #[cfg(target_os = "linux")]
-mod server;
+mod overtaken;
 #[cfg(target_os = "linux")]
-mod times;
+mod server;
 #[cfg(target_os = "linux")]
 mod watch;
 #[cfg(target_os = "linux")]
@@ -21,9 +23,9 @@ mod writes;
 use std::collections::BTreeMap;
 
 #[cfg(target_os = "linux")]
-pub use self::server::Server;
+pub use self::server::{Guest, Server};
 pub use crate::message::{
-    Base, Listing, MirrorRequest, Nanos, Revision, Status, Synced, Update, Verdicts,
+    Base, History, Listing, MirrorRequest, Moment, Past, Revision, Status, Synced, Update, Verdicts,
 };
 
 /// Where the server listens. Each connection carries one [`crate::Request`] and its reply.
@@ -33,12 +35,32 @@ pub const COMMAND_ID: &str = "FORKYPIG_DEV_COMMAND";
 /// The server's directory. `fpagent diff` leaves it out.
 pub const STATE: &str = "/var/lib/forkypig/mirror";
 
+/// Limit for the runs of a [`Past`].
+const MAX_RUNS: usize = 256;
+
+/// Adds a moment, and all before it in its run.
+pub fn extend_past(past: &mut Past, (run, event): Moment) {
+    let last = past.entry(run).or_default();
+    *last = event.max(*last);
+    if past.len() > MAX_RUNS {
+        past.pop_first();
+    }
+}
+
 /// Changes the base of one path.
 pub fn revise(base: &mut Base, Revision { path, synced, .. }: &Revision) {
     if synced.node.exists() {
         base.insert(path.clone(), *synced);
     } else {
         base.remove(path);
+    }
+}
+
+impl Revision {
+    /// True if this writes a change that Git would see. Other permissions need no refresh.
+    pub fn changes_file(&self) -> bool {
+        self.replaces
+            .is_some_and(|old| !old.is_like(&self.synced.node))
     }
 }
 

@@ -9,22 +9,35 @@ use std::{
 };
 
 use super::{
-    MirrorRequest, Status, Update, Verdicts,
+    History, MirrorRequest, Revision, Status, Update, Verdicts,
     journal::Journal,
-    times::Times,
+    overtaken::Overtaken,
     watch::Watch,
     writes::{self, Planned},
 };
 use crate::{
     Tree, commit,
     git::IGNORE_FILE,
-    message::{Commit, Hash, Reply, Request},
+    message::{Chunk, Commit, Hash, Reply, Request},
     names::{self, about},
     record::Record,
     root::Root,
 };
 
+/// What a server needs of the guest's agent and of its first process.
+pub trait Guest {
+    /// The file with the guest's incarnation.
+    fn incarnation(&self) -> PathBuf;
+    /// The processes of the user's commands that are running, whether or not their clients are.
+    fn commands(&self) -> io::Result<Vec<u32>>;
+    /// See [`History::entry_point_exit`].
+    fn entry_point_exit(&self) -> Option<i32>;
+    /// Is called when an update has changed files.
+    fn note_change(&self);
+}
+
 pub struct Server {
+    guest: &'static dyn Guest,
     directory: PathBuf,
     /// Where contents wait for their commit.
     records: PathBuf,
@@ -32,6 +45,7 @@ pub struct Server {
     record: Option<Record>,
     journal: Journal,
     watch: Watch,
+    overtaken: Overtaken,
     needs_refresh: bool,
     /// See [`Verdicts::rules`].
     rules: Hash,
@@ -39,9 +53,11 @@ pub struct Server {
 
 impl Server {
     /// Mirrors into `directory`, and keeps its own files in `state`.
-    pub fn new(directory: PathBuf, state: PathBuf) -> io::Result<Self> {
+    pub fn new(directory: PathBuf, state: PathBuf, guest: &'static dyn Guest) -> io::Result<Self> {
         Ok(Self {
-            watch: Watch::new(&directory, Times::load(state.join("floor")))?,
+            guest,
+            watch: Watch::new(&directory, guest.incarnation())?,
+            overtaken: Overtaken::load(state.join("overtaken"))?,
             directory,
             journal: Journal::open(&state)?,
             records: state.join("records"),
@@ -52,13 +68,14 @@ impl Server {
         })
     }
 
-    /// Becomes readable when [`Self::read_events`] has work. If too many events wait, the next status looks at all files.
-    pub fn events(&self) -> BorrowedFd<'_> {
-        self.watch.events.as_fd()
+    /// One of these becomes readable when [`Self::read_events`] has work. If too many events wait, the next status looks at all files.
+    pub fn events(&self) -> [BorrowedFd<'_>; 2] {
+        [self.watch.events.as_fd(), self.overtaken.events()]
     }
 
     pub fn read_events(&mut self) -> io::Result<()> {
-        self.watch.read_events()
+        self.watch.read_events()?;
+        self.overtaken.read_events()
     }
 
     pub fn answer(&mut self, request: Request) -> Reply {
@@ -72,7 +89,8 @@ impl Server {
 
         Ok(match request {
             Request::Mirror(MirrorRequest::Status(verdicts)) => {
-                Reply::Status(self.status(&mut root, verdicts)?)
+                let (status, history) = self.status(&mut root, verdicts)?;
+                Reply::Status(status, history)
             }
             Request::Mirror(MirrorRequest::Base) => Reply::Base(self.journal.base.clone()),
             Request::Mirror(MirrorRequest::Update(update)) => {
@@ -89,7 +107,7 @@ impl Server {
             Request::Read(pieces) => Reply::Bytes(self.journal.read(&mut root, &pieces)?.into()),
             Request::Put(chunks) => {
                 let mut record = self.take_record(&mut root)?;
-                chunks.iter().try_for_each(|chunk| record.put(chunk))?;
+                put(&mut record, &chunks)?;
                 self.record = Some(record);
                 Reply::Done
             }
@@ -115,7 +133,7 @@ impl Server {
         self.record.take().map_or_else(load, Ok)
     }
 
-    fn status(&mut self, root: &mut Root, verdicts: Verdicts) -> io::Result<Status> {
+    fn status(&mut self, root: &mut Root, verdicts: Verdicts) -> io::Result<(Status, History)> {
         // Each sync begins here, so these are the remains of an interrupted one.
         self.record = None;
         self.needs_refresh &= verdicts.refreshed != Some(self.journal.token);
@@ -130,8 +148,17 @@ impl Server {
             needs_refresh: self.needs_refresh,
             ..Status::default()
         };
+        let running = self.overtaken.has_commands().then(|| self.guest.commands());
         self.watch.examine(root, &self.journal.base, &mut status)?;
-        self.watch.times.report(&mut status);
+        if let Some(running) = running.filter(|_| status.unknown.is_empty()) {
+            self.overtaken.forget_ended(&status.changes, &running?)?;
+        }
+
+        let mut history = self.watch.history(&self.journal.base, &status);
+        history.bases = self.overtaken.bases(&status.changes)?;
+        history.entry_point_exit = self.guest.entry_point_exit();
+        // The update that follows erases the texts that are no longer needed.
+        history.was_active |= !self.overtaken.has_commands() && self.journal.has_retained();
 
         let unknown = status
             .unknown
@@ -156,7 +183,7 @@ impl Server {
                 )?;
             }
         }
-        Ok(status)
+        Ok((status, history))
     }
 
     fn update(&mut self, root: &mut Root, update: Update) -> io::Result<Vec<usize>> {
@@ -172,12 +199,10 @@ impl Server {
             Planned::Edited(indexes) => return Ok(indexes),
         };
 
+        let changes_files = update.entries.iter().any(Revision::changes_file);
+        self.needs_refresh |= changes_files;
         if !writes.is_empty() {
-            update
-                .chunks
-                .iter()
-                .try_for_each(|chunk| record.put(chunk))?;
-            self.needs_refresh = true;
+            put(&mut record, &update.chunks)?;
             let commit = Commit {
                 writes,
                 ..Commit::default()
@@ -188,6 +213,18 @@ impl Server {
             }
         }
 
+        let running = if changes_files {
+            self.guest.commands()?
+        } else {
+            Vec::new()
+        };
+        root.forget_directories();
+        self.overtaken
+            .note(root, &self.journal.base, &update.entries, &running)?;
+
+        // The events so far are mostly our own.
+        self.watch.read_events()?;
+        self.watch.was_active = false;
         for revision in &update.entries {
             self.watch.suspect(&revision.path);
             if names::split(&revision.path).1 == IGNORE_FILE.as_bytes() {
@@ -196,13 +233,25 @@ impl Server {
         }
         self.watch
             .add_verdicts(update.ignored.iter().map(|path| (path.clone(), true)));
-        root.forget_directories();
 
         // The base must not be ahead of the disk. After a power cut, a damaged file would look like new work, and come back.
         if update.entries.iter().any(|one| one.replaces.is_none()) {
             rustix::fs::syncfs(File::open(&self.directory)?)?;
         }
-        self.journal.append(root, update)?;
+        self.journal
+            .append(root, update, &record.held, self.overtaken.texts())?;
+        if changes_files {
+            self.guest.note_change();
+        }
         Ok(Vec::new())
     }
+}
+
+fn put(record: &mut Record, chunks: &[Chunk]) -> io::Result<()> {
+    for chunk in chunks {
+        if !record.held.add(chunk) {
+            record.put(chunk)?;
+        }
+    }
+    Ok(())
 }

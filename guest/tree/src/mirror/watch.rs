@@ -2,11 +2,14 @@
 //!
 //! Each file has a watch of its own, because its directory gets no event for a write through a hard link elsewhere. Mounts are
 //! refused unless Git ignores them: what they hide, or take along when they go, would look deleted.
+//!
+//! The agent rewrites a file whenever the VM has booted, was reset, or was resumed. That file is watched too, so the order of the
+//! events tells the work after an undo from the old changes that the undo has restored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsStr,
-    io,
+    fs, io,
     mem::{MaybeUninit, take},
     os::{fd::OwnedFd, unix::ffi::OsStrExt as _},
     path::{Path, PathBuf},
@@ -17,7 +20,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{Base, Status, below, times::Times};
+use super::{Base, History, Listing, Moment, Past, Status, below, extend_past};
 use crate::{
     message::{Kind, Node},
     mounts,
@@ -40,6 +43,8 @@ pub struct Watch {
     pub events: OwnedFd,
     /// The paths of each watched file.
     files: BTreeMap<i32, BTreeSet<Vec<u8>>>,
+    /// The watch of the file that each path had at the last look.
+    numbers: BTreeMap<Vec<u8>, i32>,
     /// The directory of each watch.
     directories: BTreeMap<i32, Vec<u8>>,
     watched: BTreeSet<Vec<u8>>,
@@ -49,24 +54,42 @@ pub struct Watch {
     written: BTreeSet<Vec<u8>>,
     /// Whether Git ignores a path that is not in the base. Those of directories end with `/`.
     verdicts: BTreeMap<Vec<u8>, bool>,
-    pub times: Times,
+    /// The agent's file, which ends with `.RUN`, and its watch.
+    incarnation: (PathBuf, i32),
+    now: Moment,
+    past: Past,
+    /// The last event of each path. That of a directory also holds for all below it.
+    moments: BTreeMap<Vec<u8>, Moment>,
+    /// See [`History::was_active`].
+    pub was_active: bool,
+    /// The paths that a program has moved away.
+    moved: BTreeSet<Vec<u8>>,
 }
 
 impl Watch {
-    pub fn new(directory: &Path, times: Times) -> io::Result<Self> {
+    pub fn new(directory: &Path, incarnation: PathBuf) -> io::Result<Self> {
         let top = directory.canonicalize()?;
+        let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+        let number = inotify::add_watch(&events, &incarnation, WatchFlags::MODIFY)?;
         Ok(Self {
             top_mount: mounts::read()?.remove(top.as_os_str().as_bytes()),
             top,
             mounts: BTreeSet::new(),
             files: BTreeMap::new(),
-            events: inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?,
+            numbers: BTreeMap::new(),
+            events,
             directories: BTreeMap::new(),
             watched: BTreeSet::new(),
             suspects: [Vec::new()].into(),
             written: BTreeSet::new(),
             verdicts: BTreeMap::new(),
-            times,
+            now: (read_run(&incarnation)?, 0),
+            past: Past::new(),
+            incarnation: (incarnation, number),
+            moments: BTreeMap::new(),
+            // Programs may have changed files since the boot.
+            was_active: true,
+            moved: BTreeSet::new(),
         })
     }
 
@@ -79,31 +102,88 @@ impl Watch {
                 Err(Errno::AGAIN) => return Ok(()),
                 event => event?,
             };
-            if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
+            let flags = event.events();
+            let mut touched = Vec::new();
+
+            if flags.contains(ReadFlags::QUEUE_OVERFLOW) {
                 self.suspects.insert(Vec::new());
-                self.times.has_missed_events = true;
+                self.moments.clear();
+                self.was_active = true;
+                self.now.0 = read_run(&self.incarnation.0)?;
+            } else if event.wd() == self.incarnation.1 {
+                self.now.0 = read_run(&self.incarnation.0)?;
             } else if let Some(directory) = self.directories.get(&event.wd()) {
                 let name = event.file_name().map_or(&[][..], |name| name.to_bytes());
                 let path = names::join(directory, name);
-                if event
-                    .events()
-                    .intersects(ReadFlags::MODIFY | ReadFlags::MOVED_TO)
-                {
+                if flags.intersects(ReadFlags::MODIFY | ReadFlags::MOVED_TO) {
                     self.written.insert(path.clone());
                 }
-                if event
-                    .events()
-                    .intersects(ReadFlags::DELETE | ReadFlags::MOVED_FROM | ReadFlags::MOVED_TO)
-                {
-                    self.times.note(&self.top, &path, directory);
+                if flags.contains(ReadFlags::MOVED_FROM) {
+                    self.moved.insert(path.clone());
                 }
-                self.suspects.insert(path);
-            } else if event.events().contains(ReadFlags::IGNORED) {
-                self.files.remove(&event.wd());
+                // A directory's own attributes say nothing about its files.
+                if name.is_empty() || flags.contains(ReadFlags::ISDIR | ReadFlags::ATTRIB) {
+                    self.suspects.insert(path);
+                } else {
+                    touched.push(path);
+                }
+            } else if flags.contains(ReadFlags::IGNORED) {
+                for path in self.files.remove(&event.wd()).into_iter().flatten() {
+                    self.numbers.remove(&path);
+                }
             } else if let Some(paths) = self.files.get(&event.wd()) {
-                self.suspects.extend(paths.iter().cloned());
+                touched.extend(paths.iter().cloned());
+            }
+
+            for path in touched {
+                self.was_active = self.was_active || !self.is_ignored(&path);
+                self.now.1 += 1;
+                extend_past(&mut self.past, self.now);
+                self.moments.insert(path.clone(), self.now);
+                self.suspects.insert(path);
             }
         }
+    }
+
+    /// Describes the changes of a `status` that [`Self::examine`] has just filled, and forgets the events of all other paths.
+    pub fn history(&mut self, base: &Base, status: &Status) -> History {
+        let changes = &status.changes;
+        let moments = changes.keys().filter_map(|path| {
+            let moments = names::with_ancestors(path).filter_map(|part| self.moments.get(part));
+            Some((path.clone(), *moments.max()?))
+        });
+        let history = History {
+            moments: moments.collect(),
+            past: self.past.clone(),
+            was_active: self.was_active,
+            moved_away: self.moved_away(base, changes),
+            ..History::default()
+        };
+
+        // The client asks again until it has judged all names.
+        if status.unknown.is_empty() {
+            self.moments.clone_from(&history.moments);
+            self.moved.clone_from(&history.moved_away);
+        }
+        history
+    }
+
+    /// A watch lasts as long as its file. So a file has moved out of sight if it still has one, but no path that counts.
+    fn moved_away(&self, base: &Base, changes: &Listing) -> BTreeSet<Vec<u8>> {
+        let exists = |path: &Vec<u8>| {
+            changes
+                .get(path)
+                .map_or(base.contains_key(path), Node::exists)
+        };
+        let is_out_of_sight = |path: &&Vec<u8>| {
+            let paths = self
+                .numbers
+                .get(*path)
+                .and_then(|number| self.files.get(number));
+            names::with_ancestors(path).any(|part| self.moved.contains(part))
+                && paths.is_some_and(|paths| !paths.iter().any(exists))
+        };
+        changes.keys().filter(is_out_of_sight).cloned().collect()
     }
 
     fn read_mounts(&mut self) -> io::Result<()> {
@@ -191,11 +271,15 @@ impl Watch {
         path: &[u8],
         status: &mut Status,
     ) -> io::Result<Vec<Vec<u8>>> {
-        let kind = if path.is_empty() {
-            Kind::Directory
+        let entry = if path.is_empty() {
+            None
         } else {
             root.entry(path)?
-                .map_or(Kind::Missing, |entry| kind_of(&entry.stat))
+        };
+        let kind = match &entry {
+            Some(entry) => kind_of(&entry.stat),
+            None if path.is_empty() => Kind::Directory,
+            None => Kind::Missing,
         };
         let synced = base.get(path).map(|synced| synced.node);
         let mut next = Vec::from_iter(below(base, path).map(|(path, _)| path.clone()));
@@ -224,14 +308,10 @@ impl Watch {
         } else {
             self.forget_watches(path);
             if counts && kind == Kind::File {
-                let number = self.add_watch(path, WRITES)?;
-                self.files.entry(number).or_default().insert(path.to_vec());
+                self.watch_file(path)?;
             }
-            if counts && kind != Kind::Special {
-                node = root.node(path)?;
-            }
-            if node.exists() {
-                self.times.note(&self.top, path, path);
+            if let Some(entry) = entry.filter(|_| counts && kind != Kind::Special) {
+                node = entry.node()?;
             }
         }
         // A user who repeats a step of the build expects its result, such as a lock file, even if it is the same.
@@ -246,9 +326,21 @@ impl Watch {
     /// A directory that was here may have been deleted, and its watch with it.
     fn forget_watches(&mut self, path: &[u8]) {
         if self.watched.remove(path) {
-            let start = [path, b"/"].concat();
-            self.watched.retain(|other| !other.starts_with(&start));
+            // `0` follows `/` in ASCII.
+            let below = [path, b"/"].concat()..[path, b"0"].concat();
+            self.watched.extract_if(below, |_| true).for_each(drop);
         }
+    }
+
+    fn watch_file(&mut self, path: &[u8]) -> io::Result<()> {
+        let number = self.add_watch(path, WRITES)?;
+        if let Some(old) = self.numbers.insert(path.to_vec(), number)
+            && let Some(paths) = self.files.get_mut(&old)
+        {
+            paths.remove(path);
+        }
+        self.files.entry(number).or_default().insert(path.to_vec());
+        Ok(())
     }
 
     fn watch(&mut self, directory: &[u8]) -> io::Result<()> {
@@ -259,15 +351,7 @@ impl Watch {
             | WatchFlags::DELETE_SELF
             | WatchFlags::MOVE_SELF;
         let number = self.add_watch(directory, events)?;
-        // No event has told what has happened in a directory without a watch.
-        if self
-            .directories
-            .insert(number, directory.to_vec())
-            .as_deref()
-            != Some(directory)
-        {
-            self.times.note_unwatched(&self.top, directory);
-        }
+        self.directories.insert(number, directory.to_vec());
         self.watched.insert(directory.to_vec());
         Ok(())
     }
@@ -277,4 +361,11 @@ impl Watch {
         let flags = WatchFlags::DONT_FOLLOW | WatchFlags::MASK_ADD;
         Ok(inotify::add_watch(&self.events, path, events | flags)?)
     }
+}
+
+fn read_run(incarnation: &Path) -> io::Result<u64> {
+    let text = fs::read_to_string(incarnation)?;
+    let run = text.lines().next().and_then(|line| line.rsplit_once('.'));
+    let run = run.and_then(|(_, run)| run.trim().parse().ok());
+    run.ok_or_else(|| io::Error::other("the guest has no identity yet"))
 }

@@ -43,14 +43,16 @@ pub fn plan(
         } else {
             Node::default()
         };
-        if present.is_like(&synced.node) {
+        let has_new_mode =
+            expected.kind == Kind::File && (expected.mode ^ synced.node.mode) & 0o666 != 0;
+        if present.is_like(&synced.node) && !(has_new_mode && present.exists()) {
             continue;
         }
-        if !present.is_like(expected) && !is_dispensable(path) {
+        if !present.is_like(expected) && !present.is_like(&synced.node) && !is_dispensable(path) {
             edited.push(index);
         }
 
-        writes.add(path, before, like_git(synced.node, before));
+        writes.add(path, before, like_git(synced.node, before, has_new_mode));
         if synced.node.exists() {
             let is_synced = |file: &Vec<u8>| {
                 revisions
@@ -73,10 +75,10 @@ pub fn plan(
     Ok(Planned::Writes(writes.0.into_values().collect()))
 }
 
-/// A file that exists keeps its owner, and all of its permissions that Git does not record.
-fn like_git(mut new: Node, old: Node) -> Node {
+/// A file that exists keeps its owner. It also keeps the permissions that Git does not record, unless the user has changed them.
+fn like_git(mut new: Node, old: Node, has_new_mode: bool) -> Node {
     new.mode &= 0o777;
-    if new.kind == Kind::File && old.kind == Kind::File {
+    if new.kind == Kind::File && old.kind == Kind::File && !has_new_mode {
         let executable = if new.mode & 0o100 == 0 {
             0
         } else {

@@ -7,27 +7,29 @@
 //! 2. [`Mirror::send`] writes whatever the worktree has that the base has not. It overwrites nothing but the base's versions.
 //!
 //! An undo of the VM returns to the end of a command, when its changes had not come back yet. They would come a second time,
-//! even if the user has deleted them since. So the worktree remembers which changes have returned from which base. Between two
-//! `exec` commands there is no sync, so an undo can also restore versions that it has never seen. It knows those by their times,
-//! and lets the user decide: they may be drafts that a later command has replaced, or the only copy of some work.
+//! even if the user has deleted them since. So each sync that follows any work gives the base a new token, and a guest with a
+//! replaced token has been taken back. Its changes are discarded if a sync has come after them. Others come back as usual:
+//! the work since the undo, and that of steps which a redo has restored.
 
 mod link;
-mod overtaken;
 mod worktree;
 
-use std::{collections::BTreeSet, os::unix::ffi::OsStrExt as _, time::SystemTime};
+use std::{collections::BTreeSet, os::unix::ffi::OsStrExt as _};
 
-use client::failure::Failure;
+use client::{failure::Failure, progress::Progress};
 use proto::v1::{ApplyOptions, ApplyResponse, OnConflict};
 use tree::{
-    IgnoreFiles, Kind, Node, Reply, Request, git,
-    mirror::{self, Base, Listing, MirrorRequest, Revision, Status, Synced, Update, Verdicts},
+    Hash, IgnoreFiles, Kind, Node, Reply, Request, git,
+    mirror::{
+        self, Base, History, Listing, MirrorRequest, Moment, Revision, Status, Synced, Update,
+        Verdicts,
+    },
     names,
 };
 use ulid::Ulid;
 
-pub use self::{link::Link, overtaken::Writer, worktree::Worktree};
-use self::{overtaken::Version, worktree::local};
+use self::worktree::{LastSync, local};
+pub use self::{link::Link, worktree::Worktree};
 use crate::{
     handle::{Handle, garbled, is_sane},
     plan::{Fate, Plan},
@@ -37,6 +39,19 @@ use crate::{
 
 /// Limit for the levels of new directories.
 const MAX_DEPTH: usize = 256;
+/// Limit for [`LastSync::open_tokens`].
+const MAX_OPEN_TOKENS: usize = 16;
+/// A sync of more files shows that it is at work.
+const MANY_FILES: usize = 200;
+
+/// Whose a guest is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// The machine of this worktree.
+    Own,
+    /// A guest that becomes a snapshot, which other worktrees may share.
+    Shared,
+}
 
 /// A mirror, as it was at the last look.
 pub struct Mirror<'a> {
@@ -44,9 +59,15 @@ pub struct Mirror<'a> {
     worktree: &'a Worktree,
     /// Its `changes` are those that are not dealt with yet.
     pub status: Status,
+    /// See [`Self::is_old`].
+    history: Option<History>,
     base: Base,
-    /// True if the guest is a new fork of a snapshot that other worktrees share.
+    /// `None` for [`Role::Shared`].
+    last_sync: Option<LastSync>,
+    /// True if the guest may have the files of another worktree.
     is_new: bool,
+    /// True once an update has changed files. That starts an entry point which has ended.
+    pub has_sent_changes: bool,
 }
 
 impl<'a> Mirror<'a> {
@@ -54,13 +75,14 @@ impl<'a> Mirror<'a> {
     pub async fn look(
         link: Link,
         worktree: &'a Worktree,
+        role: Role,
         refreshed: Option<u128>,
     ) -> Result<Self, Failure> {
         let cached = {
             let worktree = worktree.clone();
             tokio::task::spawn_blocking(move || worktree.cached_base())
         };
-        let status = status(&link, worktree, refreshed).await?;
+        let (status, history) = status(&link, worktree, refreshed).await?;
         let (token, mut base) = cached.await.map_err(|error| Failure::refused(error, ""))?;
 
         if token != status.token {
@@ -72,71 +94,52 @@ impl<'a> Mirror<'a> {
             };
             worktree.cache_base(status.token, &base)?;
         }
+
+        let last_sync = if role == Role::Own {
+            worktree.last_sync()?
+        } else {
+            None
+        };
+        let first_sync = || LastSync {
+            open_tokens: vec![status.token],
+            ..LastSync::default()
+        };
         Ok(Self {
+            is_new: last_sync.is_none(),
+            has_sent_changes: false,
+            last_sync: last_sync.or_else(|| (role == Role::Own).then(first_sync)),
             link,
             worktree,
             status,
+            history,
             base,
-            is_new: false,
         })
     }
 
+    /// True if the guest is from 0.8.0. Its changes can come back, but nothing can be sent to it.
+    pub fn is_old(&self) -> bool {
+        self.history.is_none()
+    }
+
+    /// See [`History::entry_point_exit`].
+    pub fn entry_point_exit(&self) -> Option<i32> {
+        self.history.as_ref()?.entry_point_exit
+    }
+
     /// Applies the guest's changes to the worktree. Those that conflict stay in `status`.
-    pub async fn bring_back(
-        &mut self,
-        options: ApplyOptions,
-        writer: Writer,
-    ) -> Result<ApplyResponse, Failure> {
-        let returned = self.worktree.returned(self.status.token)?;
-        let Status {
-            token, latest, now, ..
-        } = self.status;
-        let settled_until = self.worktree.settled_until(token)?;
+    pub async fn bring_back(&mut self, options: ApplyOptions) -> Result<ApplyResponse, Failure> {
+        let restored = self.restored_changes(options.on_conflict())?;
         let mut update = Update::default();
         let mut new = BTreeSet::new();
-        let mut discarded = Vec::new();
-        let takes_outdated = matches!(
-            options.on_conflict(),
-            OnConflict::Source | OnConflict::Markers
-        );
         for (path, node) in &self.status.changes {
-            let is_own = self.base.get(path).is_some_and(|one| one.is_guests_own);
-            // If the clock was set back, times say nothing.
-            let is_outdated = settled_until < now
-                && self
-                    .status
-                    .times
-                    .get(path)
-                    .is_some_and(|time| *time <= settled_until);
-            if returned.get(path).is_some_and(|old| old.is_like(node)) || is_own && !node.exists() {
-                update.entries.push(accepted(path, *node, false));
-            } else if is_outdated && !takes_outdated {
-                // An apply may have left a new link out, and the guest then keeps it.
-                let is_new_link = node.kind == Kind::Link && !self.base.contains_key(path);
-                // A deletion without a known time may also be work after the undo.
-                if (node.exists() || self.status.has_missed_events) && !is_new_link {
-                    discarded.push(names::show(path));
-                }
-                update
-                    .entries
-                    .push(accepted(path, *node, is_own || is_new_link));
+            if restored.contains(path) || self.is_guests_own(path) && !node.exists() {
+                update.entries.push(self.discarded(path, *node));
             } else {
                 new.insert(path.clone());
             }
         }
 
-        if !discarded.is_empty() && options.on_conflict() == OnConflict::Unspecified {
-            return Err(Failure::refused(
-                format!(
-                    "an undo has restored versions that have never come back: {}",
-                    discarded.join(", ")
-                ),
-                "run `fpagent dev` with --theirs to bring them back, or with --ours to discard them",
-            ));
-        }
-
         let mut report = ApplyResponse::default();
-        let mut is_complete = true;
         if !new.is_empty() {
             for (directory, name) in new.iter().map(|path| names::split(path)) {
                 if name.eq_ignore_ascii_case(git::IGNORE_FILE.as_bytes()) {
@@ -144,11 +147,10 @@ impl<'a> Mirror<'a> {
                 }
             }
 
-            let plan = self.apply(&new, options, writer).await?;
-            let mut settled = Listing::new();
+            let plan = self.apply(&new, options).await?;
             for path in &new {
                 match plan.fate(path) {
-                    Fate::Pending => is_complete = false,
+                    Fate::Pending => {}
                     // Without a base, it counts as new work if Git ever stops ignoring it.
                     Fate::Ignored => {
                         if self.base.contains_key(path) {
@@ -161,36 +163,70 @@ impl<'a> Mirror<'a> {
                             .entries
                             .push(accepted(path, self.status.changes[path], true));
                     }
-                    Fate::Applied(node) => {
-                        settled.insert(path.clone(), node);
-                        update.entries.push(accepted(path, node, false));
-                    }
+                    Fate::Applied(node) => update.entries.push(accepted(path, node, false)),
                 }
             }
-            self.worktree.note_returned(self.status.token, settled)?;
             report = plan.report();
         }
-        let notes = discarded
-            .iter()
-            .map(|path| format!("the machine's version of {path} is discarded"));
-        report.warnings.extend(notes);
-        if is_complete && latest > settled_until {
-            self.worktree.note_settled(token, latest)?;
-        }
 
-        // After an undo, the base needs a new token even without entries: a command may make the same change again.
-        let was_undone = !returned.is_empty() || latest < settled_until;
-        if !update.entries.is_empty() || !update.ignored.is_empty() || was_undone {
+        // While conflicts remain, an undo must not count their changes as dealt with.
+        let was_active = self.history.as_ref().is_some_and(|one| one.was_active);
+        let needs_token = new.is_empty() && (was_active || self.is_new || self.was_undone());
+        if !update.entries.is_empty() || !update.ignored.is_empty() || needs_token {
             self.update(update).await?;
         }
         Ok(report)
+    }
+
+    fn was_undone(&self) -> bool {
+        let last = self.last_sync.as_ref();
+        last.is_some_and(|last| !last.open_tokens.contains(&self.status.token))
+    }
+
+    /// Returns the changes that an undo has restored, unless the user wants them.
+    fn restored_changes(&self, choice: OnConflict) -> Result<BTreeSet<Vec<u8>>, Failure> {
+        let (Some(last), Some(history)) = (&self.last_sync, &self.history) else {
+            return Ok(BTreeSet::new());
+        };
+        if !self.was_undone() || choice == OnConflict::Source {
+            return Ok(BTreeSet::new());
+        }
+
+        let changes = self.status.changes.keys();
+        let unseen = changes
+            .clone()
+            .filter(|path| !history.moments.contains_key(*path));
+        let unseen = Vec::from_iter(unseen.take(10).map(|path| names::show(path)));
+        if !unseen.is_empty() && choice != OnConflict::Target {
+            return Err(Failure::refused(
+                format!(
+                    "the machine cannot tell whether these changes are from before its undo: {}",
+                    unseen.join(", ")
+                ),
+                "run `fpagent dev` with --theirs to bring them back, or with --ours to discard them",
+            ));
+        }
+        let was_synced =
+            |(run, event): &Moment| last.past.get(run).is_some_and(|last| event <= last);
+        let is_old = |path: &&Vec<u8>| history.moments.get(*path).is_none_or(was_synced);
+        Ok(changes.filter(is_old).cloned().collect())
+    }
+
+    fn is_guests_own(&self, path: &[u8]) -> bool {
+        self.base.get(path).is_some_and(|one| one.is_guests_own)
+    }
+
+    /// Makes a change the base, so that the next send replaces it with the worktree's version.
+    fn discarded(&self, path: &[u8], node: Node) -> Revision {
+        // An apply may have left a new link out, and the guest then keeps it.
+        let is_new_link = node.kind == Kind::Link && !self.base.contains_key(path);
+        accepted(path, node, is_new_link || self.is_guests_own(path))
     }
 
     async fn apply(
         &self,
         paths: &BTreeSet<Vec<u8>>,
         options: ApplyOptions,
-        writer: Writer,
     ) -> Result<Plan, Failure> {
         let mut before = Listing::new();
         for path in paths.iter().flat_map(|path| names::with_ancestors(path)) {
@@ -207,12 +243,14 @@ impl<'a> Mirror<'a> {
         }
 
         let guest = || Handle::Mirror(self.link.clone());
-        let earlier = self.worktree.overtaken()?;
+        let history = self.history.as_ref();
         for path in paths {
             let result = &self.status.changes[path];
             let mut base = before.remove(path).unwrap_or_default();
-            if let Some(earlier) = earlier.get(path) {
-                base = overtaken::base(&mut guest(), path, result, base, earlier, writer).await?;
+            if let Some(earlier) = history.and_then(|history| history.bases.get(path))
+                && !result.has_content_of(&base)
+            {
+                base = earlier.unwrap_or_else(|| unknown_base(base, *result));
             }
             if base.exists() {
                 // The guest's file may have permissions that the user has since removed. They are no change.
@@ -238,6 +276,7 @@ impl<'a> Mirror<'a> {
             before: Handle::Recorded(Box::new(guest()), before),
             after: guest(),
             changed: paths.iter().map(|path| (path.clone(), false)).collect(),
+            moved_away: history.map_or_default(|history| history.moved_away.clone()),
             root: b"/worktree".to_vec(),
             name: self.link.vm.clone(),
             vm: id.to_string(),
@@ -263,48 +302,43 @@ impl<'a> Mirror<'a> {
         Ok(entries.is_empty() || self.write(entries, None).await?)
     }
 
-    /// Must be called before `files` are sent while a command is running.
-    pub fn remember_versions(&self, files: &Listing) -> Result<(), Failure> {
-        let mut earlier = self.worktree.overtaken()?;
-        let replaced_at = SystemTime::now();
-        for Revision {
-            path,
-            synced,
-            replaces,
-        } in self.revisions(files)?
-        {
-            // A new file that is empty has nothing to lose.
-            if let Some(node) = replaces.filter(|old| old.exists() || synced.node.size > 0) {
-                let versions = earlier.entry(path).or_default();
-                if versions.len() == overtaken::VERSIONS {
-                    versions.remove(1);
-                }
-                versions.push(Version { node, replaced_at });
+    /// Keeps the changes of a new guest from coming back. New files stay as its own, and the next send overwrites the others.
+    pub async fn disown_changes(&mut self) -> Result<(), Failure> {
+        let is_own = |path| !self.base.contains_key(path) || self.is_guests_own(path);
+        let changes = self.status.changes.iter();
+        let entries = changes
+            .map(|(path, node)| accepted(path, *node, is_own(path)))
+            .collect();
+        self.settle(entries).await
+    }
+
+    /// For a guest that has got directories of the `old` one. Lets the next send replace the versions of that one's last sync. What
+    /// has been written since, such as a server's last save, remains a change.
+    pub async fn discard_copies(&mut self, old: &Mirror<'_>) -> Result<(), Failure> {
+        let mut entries = Vec::new();
+        for (path, node) in &self.status.changes {
+            let [before, present] =
+                [&old.base, &self.base].map(|base| base.get(path).copied().unwrap_or_default());
+            if node.is_like(&before.node) {
+                entries.push(accepted(
+                    path,
+                    *node,
+                    before.is_guests_own && (present.is_guests_own || !present.node.exists()),
+                ));
+            } else if !before.node.is_like(&present.node) && !present.is_guests_own {
+                return Err(Failure::refused(
+                    format!(
+                        "you have changed {}, and so has the old machine",
+                        names::show(path)
+                    ),
+                    "take your change back until the machine is replaced, or let Git ignore that file",
+                ));
             }
         }
-        Ok(self.worktree.note_overtaken(&earlier)?)
+        self.settle(entries).await
     }
 
-    /// Must be called when no command is running, and all changes have come back. The guest erases the versions too.
-    pub async fn forget_versions(&mut self) -> Result<(), Failure> {
-        if self.worktree.overtaken()?.is_empty() {
-            return Ok(());
-        }
-        self.worktree.forget_overtaken()?;
-        self.update(Update::default()).await.map(drop)
-    }
-
-    /// Keeps the changes of a new guest from coming back. New files stay as its own, and the next sync overwrites the others.
-    pub async fn disown_changes(&mut self) -> Result<(), Failure> {
-        self.is_new = true;
-        let is_own = |path| {
-            self.base
-                .get(path)
-                .is_none_or(|one: &Synced| one.is_guests_own)
-        };
-        let changes = self.status.changes.iter();
-        let entries =
-            Vec::from_iter(changes.map(|(path, node)| accepted(path, *node, is_own(path))));
+    async fn settle(&mut self, entries: Vec<Revision>) -> Result<(), Failure> {
         if !entries.is_empty() {
             self.update(Update {
                 entries,
@@ -315,8 +349,13 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
-    /// The first sync of a guest that was just built from the files `built_from`. What the build has added stays the guest's own.
-    pub async fn adopt(&mut self, built_from: &Listing, notes: Vec<u8>) -> Result<bool, Failure> {
+    /// Gives its first `files` to a guest that was just built from the files `built_from`. What the build has added stays the guest's own.
+    pub async fn adopt(
+        &mut self,
+        built_from: &Listing,
+        files: &Listing,
+        notes: Vec<u8>,
+    ) -> Result<bool, Failure> {
         for (path, node) in std::mem::take(&mut self.status.changes) {
             let is_guests_own = !built_from.contains_key(&path);
             self.base.insert(
@@ -329,7 +368,7 @@ impl<'a> Mirror<'a> {
         }
 
         // The guest does not have this base yet, so it also needs the paths that stay.
-        let mut entries = self.revisions(&self.worktree.list().await?)?;
+        let mut entries = self.revisions(files)?;
         let revised = BTreeSet::from_iter(entries.iter().map(|one| one.path.clone()));
         let others = self
             .base
@@ -348,7 +387,11 @@ impl<'a> Mirror<'a> {
         };
         let changed = files.iter().filter_map(|(path, node)| {
             let old = self.base.get(path);
-            let is_there = old.is_some_and(|old| !old.is_guests_own && old.node.is_like(node));
+            let is_there = old.is_some_and(|old| {
+                !old.is_guests_own
+                    && old.node.is_like(node)
+                    && (old.node.mode ^ node.mode) & 0o666 == 0
+            });
             (!is_there).then(|| revision(path, *node, old))
         });
         let mut all = Vec::from_iter(changed);
@@ -404,6 +447,8 @@ impl<'a> Mirror<'a> {
             .await?;
         let mut guest = Handle::Mirror(self.link.clone());
         let chunks = local.send_all_but_last(&contents, &mut guest).await?;
+        let _progress = (entries.len() > MANY_FILES)
+            .then(|| Progress::spinner(format!("writing {} files", entries.len())));
         self.update(Update {
             entries,
             notes,
@@ -417,17 +462,25 @@ impl<'a> Mirror<'a> {
     async fn update(&mut self, update: Update) -> Result<bool, Failure> {
         let token = Ulid::generate().0;
         let (entries, ignored) = (update.entries.clone(), update.ignored.clone());
-        let versions = self.worktree.overtaken()?.into_values().flatten();
-        let retained = versions.map(|version| version.node.hash).collect();
-        let request = Request::Mirror(MirrorRequest::Update(Update {
-            token,
-            retained,
-            ..update
-        }));
-        match self.link.ask(&request).await? {
-            Reply::Edited(edited) if edited.is_empty() => {}
-            Reply::Edited(_) => return Ok(false),
-            _ => return Err(garbled()),
+        if let Some(past) = self.history.as_ref().map(|history| history.past.clone()) {
+            // If this command is killed, the guest may have either token.
+            self.note_sync(|last| last.open_tokens.push(token))?;
+            let request = Request::Mirror(MirrorRequest::Update(Update { token, ..update }));
+            let is_done = match self.link.ask(&request).await? {
+                Reply::Edited(edited) => edited.is_empty(),
+                _ => return Err(garbled()),
+            };
+
+            let replaced = if is_done { self.status.token } else { token };
+            self.note_sync(|last| {
+                last.open_tokens.retain(|one| *one != replaced);
+                for moment in past.into_iter().filter(|_| is_done) {
+                    mirror::extend_past(&mut last.past, moment);
+                }
+            })?;
+            if !is_done {
+                return Ok(false);
+            }
         }
 
         for path in entries.iter().map(|one| &one.path).chain(&ignored) {
@@ -435,17 +488,41 @@ impl<'a> Mirror<'a> {
         }
         for revision in &entries {
             mirror::revise(&mut self.base, revision);
-            self.status.needs_refresh |= revision.replaces.is_some();
+            self.has_sent_changes |= revision.changes_file();
         }
+        self.status.needs_refresh |= self.has_sent_changes;
         self.status.token = token;
         self.worktree.cache_base(token, &self.base)?;
         Ok(true)
+    }
+
+    fn note_sync(&mut self, change: impl FnOnce(&mut LastSync)) -> Result<(), Failure> {
+        let Some(last) = &mut self.last_sync else {
+            return Ok(());
+        };
+        change(last);
+        last.open_tokens
+            .drain(..last.open_tokens.len().saturating_sub(MAX_OPEN_TOKENS));
+        self.worktree.note_sync(last).map_err(local)
+    }
+}
+
+/// Returns a base that neither side has, which makes the guest's `result` a conflict unless the worktree agrees with it.
+fn unknown_base(synced: Node, result: Node) -> Node {
+    if synced.exists() && result.exists() {
+        // Both sides then seem to have added the file, so markers can show their lines.
+        return Node::default();
+    }
+    Node {
+        hash: Hash::default(),
+        is_text: false,
+        ..if synced.exists() { synced } else { result }
     }
 }
 
 /// Returns [`Status::notes`], which is cheaper than a [`Mirror::look`].
 pub async fn notes(link: &Link, worktree: &Worktree) -> Result<Vec<u8>, Failure> {
-    Ok(status(link, worktree, None).await?.notes)
+    Ok(status(link, worktree, None).await?.0.notes)
 }
 
 /// Makes the guest examine all files, so that the next look also finds writes without an event, such as those to an open mapping.
@@ -478,7 +555,7 @@ async fn status(
     link: &Link,
     worktree: &Worktree,
     refreshed: Option<u128>,
-) -> Result<Status, Failure> {
+) -> Result<(Status, Option<History>), Failure> {
     let mut verdicts = Verdicts {
         ignored: Vec::new(),
         rules: worktree.rules_hash(),
@@ -486,8 +563,12 @@ async fn status(
     };
     for _ in 0..MAX_DEPTH {
         let request = Request::Mirror(MirrorRequest::Status(verdicts.clone()));
-        let Reply::Status(status) = link.ask(&request).await? else {
-            return Err(garbled());
+        let (status, history) = match link.ask(&request).await? {
+            Reply::Status(status, history) if history.bases.values().flatten().all(is_sane) => {
+                (status, Some(history))
+            }
+            Reply::OldStatus(status) => (status, None),
+            _ => return Err(garbled()),
         };
         let is_name = |name: &Vec<u8>| names::is_valid(name.strip_suffix(b"/").unwrap_or(name));
         if !status.unknown.iter().all(is_name)
@@ -499,7 +580,7 @@ async fn status(
             return Err(garbled());
         }
         if status.unknown.is_empty() {
-            return Ok(status);
+            return Ok((status, history));
         }
 
         let ignored =

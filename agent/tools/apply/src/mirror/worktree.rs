@@ -5,9 +5,7 @@
 //! | `hashes` | The [`Hashes`] of the files. Only a cache |
 //! | `base` | The guest's last base, with its token. Only a cache |
 //! | `rules` | The paths of the `.gitignore` files. Only a cache |
-//! | `overtaken` | The versions that syncs have replaced while a command was running |
-//! | `returned/TOKEN` | The changes that have come back from a guest with this base |
-//! | `returned/times` | For each of the last bases, the time up to which all changes of the guest have come back |
+//! | `last-sync` | The [`LastSync`] |
 //! | `ignored` | What Git ignored before a guest changed a `.gitignore`, until a sync has found that none of it is exposed |
 
 use std::{
@@ -19,25 +17,27 @@ use std::{
 };
 
 use client::failure::Failure;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tree::{
     Hash, LENGTH,
     git::{self, Selection},
-    mirror::{Base, Listing, Nanos},
+    mirror::{Base, Listing, Past},
     names, worktree,
 };
 
-use super::overtaken::Version;
-
-/// How many bases keep their times.
-const SETTLED_BASES: usize = 1000;
-const TIMES: &str = "returned/times";
+const LAST_SYNC: &str = "last-sync";
 
 /// For each directory of a `.gitignore`, the ignored paths below it.
 type Ignored = BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>;
 
-/// For each path, its earlier versions, the oldest first.
-pub(super) type Versions = BTreeMap<Vec<u8>, Vec<Version>>;
+/// Tells whether an undo has taken the machine back to before a sync.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct LastSync {
+    /// The bases that no sync has replaced: the present one, and those that an undo has left and a redo can restore.
+    pub open_tokens: Vec<u128>,
+    /// The pasts of all states that were synced.
+    pub past: Past,
+}
 
 #[derive(Clone)]
 pub struct Worktree {
@@ -120,9 +120,18 @@ impl Worktree {
         unless_missing(fs::remove_file(self.state.join("ignored"))).map_err(local)
     }
 
-    /// Must be called for a new machine, which may begin with a token that the old one had.
-    pub fn forget_returned(&self) -> Result<(), Failure> {
-        unless_missing(fs::remove_dir_all(self.state.join("returned"))).map_err(local)
+    /// Must be called for a new machine.
+    pub fn forget_last_sync(&self) -> Result<(), Failure> {
+        unless_missing(fs::remove_file(self.state.join(LAST_SYNC))).map_err(local)
+    }
+
+    /// `None` for a new machine.
+    pub(super) fn last_sync(&self) -> io::Result<Option<LastSync>> {
+        unless_missing(read(&self.state.join(LAST_SYNC)).map(Some))
+    }
+
+    pub(super) fn note_sync(&self, sync: &LastSync) -> io::Result<()> {
+        write(&self.state.join(LAST_SYNC), sync)
     }
 
     pub(super) fn rules_hash(&self) -> Hash {
@@ -142,18 +151,6 @@ impl Worktree {
         read(&self.state.join("rules")).unwrap_or_default()
     }
 
-    pub(super) fn overtaken(&self) -> io::Result<Versions> {
-        read_or_default(&self.state.join("overtaken"))
-    }
-
-    pub(super) fn note_overtaken(&self, versions: &Versions) -> io::Result<()> {
-        write(&self.state.join("overtaken"), versions)
-    }
-
-    pub(super) fn forget_overtaken(&self) -> Result<(), Failure> {
-        unless_missing(fs::remove_file(self.state.join("overtaken"))).map_err(local)
-    }
-
     pub(super) fn absolute(&self, path: &[u8]) -> PathBuf {
         self.root.join(OsStr::from_bytes(path))
     }
@@ -164,37 +161,6 @@ impl Worktree {
 
     pub(super) fn cache_base(&self, token: u128, base: &Base) -> io::Result<()> {
         write(&self.state.join("base"), &(token, base))
-    }
-
-    pub(super) fn returned(&self, token: u128) -> io::Result<Listing> {
-        read_or_default(&self.returned_path(token))
-    }
-
-    pub(super) fn note_returned(&self, token: u128, changes: Listing) -> io::Result<()> {
-        let mut all = self.returned(token)?;
-        all.extend(changes);
-        fs::create_dir_all(self.state.join("returned"))?;
-        write(&self.returned_path(token), &all)
-    }
-
-    pub(super) fn settled_until(&self, token: u128) -> io::Result<Nanos> {
-        let times: BTreeMap<u128, Nanos> = read_or_default(&self.state.join(TIMES))?;
-        Ok(times.get(&token).copied().unwrap_or_default())
-    }
-
-    pub(super) fn note_settled(&self, token: u128, time: Nanos) -> io::Result<()> {
-        let mut times: BTreeMap<u128, Nanos> = read_or_default(&self.state.join(TIMES))?;
-        // Tokens begin with their time.
-        if times.len() == SETTLED_BASES {
-            times.pop_first();
-        }
-        times.insert(token, time);
-        fs::create_dir_all(self.state.join("returned"))?;
-        write(&self.state.join(TIMES), &times)
-    }
-
-    fn returned_path(&self, token: u128) -> PathBuf {
-        self.state.join(format!("returned/{token:x}"))
     }
 }
 

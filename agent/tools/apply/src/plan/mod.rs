@@ -353,7 +353,14 @@ impl Plan {
             source,
             target: &mut target.handle,
         };
-        let moves = texts.moves(&self.entries, searched).await?;
+        let mut moves = texts.moves(&self.entries, searched).await?;
+        for path in source
+            .moved_away
+            .iter()
+            .filter(|path| searched.is_some() && self.entries.contains_key(*path))
+        {
+            moves.entry(path.clone()).or_default();
+        }
         whole::keep_moved(&mut self.entries, &moves, rules);
         whole::keep_protection(&mut self.entries, &moves, rules);
 

@@ -18,7 +18,7 @@ use crate::{
 
 /// The guest's part. Clients reach the services through it, so its functions are an interface.
 pub const SCRIPT: &str = "/usr/local/bin/fpservice";
-const SCRIPT_TEXT: &str = include_str!("fpservice.sh");
+pub(super) const SCRIPT_TEXT: &str = include_str!("fpservice.sh");
 
 const BASE: &str = "debian:13";
 const INSTALL: &str = "command -v dockerd >/dev/null || {

@@ -115,6 +115,37 @@ refresh() { # COPYING [SERVICE MOUNTED_PATH]...
     done
 }
 
+create() { compose --progress quiet up --no-start --no-build --pull missing; }
+
+stop_services() { compose --progress quiet stop; }
+
+stop_all() { stop_services && docker ps --quiet | xargs -r docker stop >/dev/null; }
+
+# Prints the kind, the name and the directory of each place with data, with tabs between them. A volume of an image has no
+# name of its own, so it is named after its container and its path there. Other anonymous volumes only hide a mount's files.
+data() {
+    local container name image
+    docker volume ls --filter label=com.docker.compose.volume \
+        --format 'volume\t{{.Label "com.docker.compose.volume"}}\t{{.Mountpoint}}'
+    containers --format '{{.ID}} {{.Label "com.docker.compose.service"}}-{{.Label "com.docker.compose.container-number"}}' |
+        while read -r container name; do
+            image=$(docker image inspect --format '{{json (index .Config "Volumes")}}' "$(docker inspect --format '{{.Image}}' "$container")")
+            docker inspect --format '{{range .Mounts}}{{if .RW}}{{printf "%s\t%s\t%s\n" .Type .Destination .Source}}{{end}}{{end}}' "$container" |
+                while IFS=$(printf '\t') read -r kind place source; do
+                    case $kind:$image in
+                        bind:*) [ ! -d "$source" ] || printf 'bind\t%s\t%s\n' "$name:$place" "$source" ;;
+                        volume:*"\"$place\""* | volume:*"\"$place/\""*) printf 'image\t%s\t%s\n' "$name:$place" "$source" ;;
+                    esac
+                done
+        done
+}
+
+# Prints the numbers of the user and the group of a service's programs, unless it names none.
+owner() {
+    check "$1"
+    [ -z "$(docker inspect --format '{{.Config.User}}' "$container")" ] || docker exec "$container" sh -c 'echo "$(id -u):$(id -g)"'
+}
+
 # Prints each service and the folder of its programs.
 folders() { cat $services/* | cut -d ' ' -f 2-; }
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use client::{failure::Failure, progress::Progress};
-use container::image::{Location, Pull};
+use container::image::{Location, Pull, full_name};
+use guest::container::Config;
 use serde_json::{Value, json};
 
 use super::{docker::script, local, model::PullPolicy};
@@ -46,6 +47,12 @@ impl Images {
             images.insert(name, found);
         }
         Ok(Self(images))
+    }
+
+    /// Returns empty settings for an image that is not loaded, such as `scratch`.
+    pub fn config(&self, name: &str) -> Config {
+        let container = full_name(name).ok().and_then(|name| self.0.get(&name));
+        container.map_or_default(|container| container.image.config.clone())
     }
 
     /// Changes whenever the result of [`Self::load`] may change.

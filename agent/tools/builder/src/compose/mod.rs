@@ -7,6 +7,7 @@ mod health;
 mod images;
 mod local;
 mod model;
+mod service_builds;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,10 +15,10 @@ use client::{failure::Failure, progress::Progress};
 use container::{dockerfile::absolute, image::Pull};
 use guest::container::{Config, PATH};
 use prost::Message;
-use proto::v1::{ComposeSources, EgressPolicy, Snapshot};
+use proto::v1::{ComposeSources, EgressPolicy, ExecStart, Snapshot};
 use serde_json::json;
 
-pub use self::{docker::SCRIPT, files::ProjectFiles};
+pub use self::{docker::SCRIPT, files::ProjectFiles, service_builds::ServiceBuild};
 use self::{docker::script, images::Images, model::Model};
 use crate::{
     base,
@@ -163,16 +164,15 @@ pub struct Cold {
     pub snapshot: String,
     /// The program that makes running services see changed files of the project.
     pub refresh: Vec<String>,
+    pub builds: Vec<ServiceBuild>,
+    /// The named volumes, and those of the services' images.
+    pub volumes: Vec<String>,
 }
 
 pub async fn build_cold(cluster: Cluster<'_>, inputs: &ComposeBuild) -> Result<Cold, Failure> {
-    let (steps, model) = build_services(cluster, inputs).await?;
-    let mut refresh = Vec::from([SCRIPT, "refresh"].map(str::to_owned));
-    refresh.extend(model.refresh_arguments(&inputs.project.folder()));
-    Ok(Cold {
-        snapshot: steps.end().await?,
-        refresh,
-    })
+    let (steps, cold) = build_services(cluster, inputs).await?;
+    steps.end().await?;
+    Ok(cold)
 }
 
 /// Builds the services' images. A fork of a [`Cold`] snapshot needs this again if its files have changed.
@@ -188,10 +188,18 @@ pub async fn start(machine: &RunningVm<'_>, timeout: Duration) -> Result<(), Fai
     machine.run(script(&["record_services"])).await
 }
 
+/// Describes a function of this release's `fpservice.sh`, whichever release has built the guest.
+pub fn function(words: &[&str]) -> ExecStart {
+    ExecStart {
+        cwd: Default::default(),
+        ..tool(&[&["sh", "-c", docker::SCRIPT_TEXT, SCRIPT], words].concat())
+    }
+}
+
 async fn build_services<'a>(
     cluster: Cluster<'a>,
     inputs: &ComposeBuild,
-) -> Result<(Steps<'a>, Model), Failure> {
+) -> Result<(Steps<'a>, Cold), Failure> {
     eprintln!("==> starting Docker");
     let mut steps = docker::start(
         cluster,
@@ -212,11 +220,13 @@ async fn build_services<'a>(
     model
         .check_mounts(&reader, &project.folder(), project.sources.as_ref())
         .await?;
-    let names = model.images(&reader).await?;
+    let names = model.images()?;
     cluster.remove(reader).await?;
 
     eprintln!("==> loading the images");
     let images = Images::find(names, &inputs.pull, inputs.is_on_node).await?;
+    let builds = model.builds(&project.folder(), &images);
+    let volumes = model.volumes(&images);
     steps
         .step(images.key(), async |machine| images.load(machine).await)
         .await?;
@@ -236,7 +246,16 @@ async fn build_services<'a>(
         Ok(())
     });
     building.await?;
-    Ok((steps, model))
+
+    let mut refresh = Vec::from([SCRIPT, "refresh"].map(str::to_owned));
+    refresh.extend(model.refresh_arguments(&project.folder()));
+    let cold = Cold {
+        snapshot: steps.snapshot().to_owned(),
+        refresh,
+        builds,
+        volumes,
+    };
+    Ok((steps, cold))
 }
 
 /// Gives a guest the project's files and settings.

@@ -7,13 +7,17 @@ use std::{
 
 use client::failure::{Failure, chain};
 use container::{
-    dockerfile::{Dockerfile, Scope, SyntaxError, absolute},
+    dockerfile::{Dockerfile, LocalSource, LocalSources, Scope, SyntaxError, Variables, absolute},
     image::full_name,
 };
 use proto::v1::ComposeSources;
 use serde::Deserialize;
 
-use super::docker::script;
+use super::{
+    docker::script,
+    images::Images,
+    service_builds::{ServiceBuild, Stages},
+};
 use crate::{
     machine::{RunningVm, tool},
     work::{about, refused},
@@ -50,7 +54,9 @@ struct Build {
     context: String,
     pull: bool,
     dockerfile: Option<String>,
+    /// [`Model::read`] also puts the text of a file here.
     dockerfile_inline: Option<String>,
+    target: Option<String>,
     args: BTreeMap<String, Option<String>>,
     additional_contexts: BTreeMap<String, String>,
 }
@@ -58,21 +64,83 @@ struct Build {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Mount {
+    #[serde(rename = "type")]
+    kind: String,
     source: String,
+    target: String,
 }
 
 impl Model {
     pub async fn read(machine: &RunningVm<'_>) -> Result<Self, Failure> {
         let text = machine.ask(script(&["config"])).await;
         let text = text.map_err(|failure| about("Compose cannot read the project", &failure))?;
-        let model: Self = serde_json::from_str(&text.replace("$$", "$")).map_err(refused)?;
+        let mut model: Self = serde_json::from_str(&text.replace("$$", "$")).map_err(refused)?;
         if model.services.is_empty() {
             return Err(Failure::refused(
                 "the project has no service to start",
                 "enable a profile",
             ));
         }
+
+        for (name, service) in &mut model.services {
+            if let Some(build) = &mut service.build
+                && build.dockerfile_inline.is_none()
+                && build.context.starts_with('/')
+            {
+                let text = machine.ask(tool(&["cat", &build.dockerfile()])).await;
+                let text =
+                    text.map_err(|failure| about(format_args!("the service {name}"), &failure))?;
+                build.dockerfile_inline = Some(text);
+            }
+        }
         Ok(model)
+    }
+
+    /// Returns `volume:NAME` for each named volume, and `SERVICE-1:PATH` for each other `VOLUME` of a service's image.
+    pub fn volumes(&self, images: &Images) -> Vec<String> {
+        let mut all = Vec::new();
+        for (name, service) in &self.services {
+            let named = service
+                .volumes
+                .iter()
+                .filter(|mount| mount.kind == "volume" && !mount.source.is_empty());
+            all.extend(named.map(|mount| format!("volume:{}", mount.source)));
+
+            let config = images.config(service.image.as_deref().unwrap_or_default());
+            let paths = config.volumes.keys().map(|path| path.trim_end_matches('/'));
+            let is_mounted = |path: &str| {
+                service
+                    .volumes
+                    .iter()
+                    .any(|mount| mount.target == path && !mount.source.is_empty())
+            };
+            all.extend(
+                paths
+                    .filter(|path| !is_mounted(path))
+                    .map(|path| format!("{name}-1:{path}")),
+            );
+        }
+        all
+    }
+
+    /// Describes the builds whose contexts are in the project's `folder`.
+    pub fn builds(&self, folder: &str, images: &Images) -> Vec<ServiceBuild> {
+        let relative = |path: &str| Some(Path::new(path).strip_prefix(folder).ok()?.to_owned());
+        let builds = self.services.values().filter_map(|service| {
+            let build = service.build.as_ref()?;
+            let mounts = service.volumes.iter();
+            let mounts = mounts
+                .filter_map(|mount| Some((mount.target.clone().into(), relative(&mount.source)?)));
+            Some(ServiceBuild {
+                context: relative(&build.context)?,
+                dockerfile: relative(&build.dockerfile())
+                    .unwrap_or_else(|| build.dockerfile().into()),
+                sources: build.sources(images).unwrap_or_else(all_of_context),
+                mounts: mounts.collect(),
+                is_refreshed: service.copies_context(),
+            })
+        });
+        builds.collect()
     }
 
     pub fn has_builds(&self) -> bool {
@@ -87,25 +155,11 @@ impl Model {
         let mut mounts = Vec::new();
         for (name, service) in &self.services {
             let sources = service.volumes.iter().map(|mount| &mount.source);
-            let sources =
-                Vec::from_iter(sources.filter(|source| Path::new(source).starts_with(folder)));
-            let is_mounted = |build: &Build| {
-                sources
-                    .iter()
-                    .any(|source| Path::new(&build.context).starts_with(source))
-            };
-            if service
-                .build
-                .as_ref()
-                .is_some_and(|build| !is_mounted(build))
-            {
+            let sources = sources.filter(|source| Path::new(source).starts_with(folder));
+            if service.copies_context() {
                 copying.push(name.as_str());
             }
-            mounts.extend(
-                sources
-                    .into_iter()
-                    .flat_map(|source| [name.clone(), source.clone()]),
-            );
+            mounts.extend(sources.flat_map(|source| [name.clone(), source.clone()]));
         }
         mounts.insert(0, copying.join(" "));
         mounts
@@ -137,10 +191,7 @@ impl Model {
 
     /// Returns the full names of the images that the project does not build itself. If services differ about an
     /// image, the one that pulls more often decides.
-    pub async fn images(
-        &self,
-        machine: &RunningVm<'_>,
-    ) -> Result<BTreeMap<String, PullPolicy>, Failure> {
+    pub fn images(&self) -> Result<BTreeMap<String, PullPolicy>, Failure> {
         let mut needed = Vec::new();
         let mut built = BTreeSet::new();
         for (name, service) in &self.services {
@@ -159,9 +210,7 @@ impl Model {
                 .unwrap_or_else(|| format!("{}-{name}", self.name));
             built.extend(full_name(&result).ok());
 
-            let bases = build.images(name, machine).await;
-            let bases =
-                bases.map_err(|failure| about(format_args!("the service {name}"), &failure))?;
+            let bases = build.images(name);
             let policy = if build.pull {
                 PullPolicy::Always
             } else {
@@ -198,42 +247,79 @@ fn may_be_missing(path: &str, folder: &str, sources: Option<&ComposeSources>) ->
     }
 }
 
-impl Build {
-    async fn images(&self, service: &str, machine: &RunningVm<'_>) -> Result<Vec<String>, Failure> {
-        let subject = format!("the images of {service}");
-        let text = match &self.dockerfile_inline {
-            Some(text) => text.clone(),
-            None if !self.context.starts_with('/') => {
-                warn_of_pull(&subject, "its context is remote");
-                return Ok(Vec::new());
-            }
-            None => {
-                let path = absolute(
-                    &self.context,
-                    self.dockerfile.as_deref().unwrap_or("Dockerfile"),
-                );
-                machine.ask(tool(&["cat", &path])).await?
-            }
-        };
+impl Service {
+    /// True if the service is built, and sees later changes of its context only after another build.
+    fn copies_context(&self) -> bool {
+        self.build.as_ref().is_some_and(|build| {
+            let mut sources = self.volumes.iter().filter(|mount| mount.kind == "bind");
+            !sources.any(|mount| Path::new(&build.context).starts_with(&mount.source))
+        })
+    }
+}
 
-        Ok(self.images_in(&text).unwrap_or_else(|error| {
+/// Stands for a Dockerfile that only Docker can read.
+fn all_of_context() -> LocalSources {
+    LocalSources(vec![LocalSource {
+        is_followed_by_run: true,
+        ..LocalSource::default()
+    }])
+}
+
+impl Build {
+    fn dockerfile(&self) -> String {
+        absolute(
+            &self.context,
+            self.dockerfile.as_deref().unwrap_or("Dockerfile"),
+        )
+    }
+
+    fn images(&self, service: &str) -> Vec<String> {
+        let subject = format!("the images of {service}");
+        let Some(text) = &self.dockerfile_inline else {
+            warn_of_pull(&subject, "its context is remote");
+            return Vec::new();
+        };
+        self.images_in(text).unwrap_or_else(|error| {
             warn_of_pull(&subject, &chain(&error));
             Vec::new()
-        }))
+        })
     }
 
     fn images_in(&self, dockerfile: &str) -> Result<Vec<String>, SyntaxError> {
-        let text = dockerfile.replace("\r\n", "\n");
-        let file = Dockerfile::parse(&text)?;
-        let arguments = self
-            .args
-            .clone()
-            .into_iter()
-            .filter_map(|(name, value)| Some((name, value?)));
-
-        let mut images = Scope::global(&file, arguments.collect())?.images_of(&file);
+        let mut file = Dockerfile::parse(&dockerfile.replace("\r\n", "\n"))?;
+        self.drop_later_stages(&mut file);
+        let mut images = Scope::global(&file, self.arguments())?.images_of(&file);
         images.retain(|name| !self.additional_contexts.contains_key(name));
         Ok(images)
+    }
+
+    fn sources(&self, images: &Images) -> Option<LocalSources> {
+        let text = self.dockerfile_inline.as_ref()?.replace("\r\n", "\n");
+        let mut file = Dockerfile::parse_for_docker(&text).ok()?;
+        self.drop_later_stages(&mut file);
+        let stages = Stages {
+            file: &file,
+            global: Scope::global(&file, self.arguments()).ok()?,
+            images,
+        };
+        Some(stages.follow(file.stages.len() - 1).ok()?.1)
+    }
+
+    /// Docker reports a target that does not exist.
+    fn drop_later_stages(&self, file: &mut Dockerfile) {
+        if let Some(target) = self
+            .target
+            .as_ref()
+            .and_then(|name| file.stage(name, usize::MAX))
+        {
+            file.stages.truncate(target + 1);
+        }
+    }
+
+    fn arguments(&self) -> Variables {
+        let all = self.args.clone().into_iter();
+        all.filter_map(|(name, value)| Some((name, value?)))
+            .collect()
     }
 }
 
@@ -251,11 +337,10 @@ mod tests {
 
     #[test]
     fn the_images_of_a_dockerfile_are_neither_stages_nor_contexts() {
-        let build =
-            json!({"args": {"V": "2", "UNSET": null}, "additional_contexts": {"docs": "/x"}});
+        let build = json!({"args": {"V": "2", "UNSET": null}, "target": "last", "additional_contexts": {"docs": "/x"}});
         let build: Build = serde_json::from_value(build).unwrap();
-        let text = "\u{feff}ARG V=1\r\nFROM go:$V AS tool\r\nFROM tool\r\nFROM scratch\r\n\
-                    COPY --from=0 a a\r\nCOPY --from=docs b b\r\nCOPY --from=uv c c\r\n";
+        let text = "\u{feff}ARG V=1\r\nFROM go:$V AS tool\r\nFROM tool\r\nFROM scratch AS last\r\n\
+                    COPY --from=0 a a\r\nCOPY --from=docs b b\r\nCOPY --from=uv c c\r\nFROM unused\r\n";
         assert_eq!(build.images_in(text).unwrap(), ["go:2", "uv"]);
     }
 

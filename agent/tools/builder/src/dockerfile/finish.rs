@@ -73,7 +73,9 @@ pub(super) async fn finish(
     timeout: Duration,
 ) -> Result<(Snapshot, Image), Failure> {
     // The image gets the disk as it is before the entry point has run.
-    let Built { scope, mut steps } = built;
+    let Built {
+        scope, mut steps, ..
+    } = built;
     let inputs = json!(["result", scope.config, scope.ready]);
     let storing = steps.step(inputs, async |machine| {
         store_config(machine, &scope.config).await
@@ -123,7 +125,9 @@ pub(super) async fn start(
     egress: Option<&EgressPolicy>,
     timeout: Duration,
 ) -> Result<String, Failure> {
-    let Built { scope, mut steps } = built;
+    let Built {
+        scope, mut steps, ..
+    } = built;
     let ready = match &scope.ready {
         Some(words) => Some(program(words, &scope)),
         None if scope.config.program().is_empty() => None,
@@ -204,7 +208,7 @@ async fn warm_up(
 }
 
 /// Failures are expected at first, so only the output of the last one is shown.
-pub(crate) async fn repeat_until_success(
+pub async fn repeat_until_success(
     machine: &RunningVm<'_>,
     mut ready: ExecStart,
     timeout: Duration,

@@ -8,15 +8,14 @@ mod stage;
 use std::collections::BTreeMap;
 
 use client::failure::Failure;
-use container::dockerfile::Scope;
 use proto::v1::{EgressPolicy, Image, Snapshot};
 
-pub(crate) use self::finish::{check_name, lock_result, repeat_until_success};
+pub(crate) use self::finish::{check_name, lock_result};
 use self::stage::Stages;
 pub use self::{
-    finish::{store_config, wait_until_ready},
+    finish::{repeat_until_success, store_config, wait_until_ready},
     secrets::Secrets,
-    stage::DockerfileBuild,
+    stage::{Cold, DockerfileBuild},
 };
 use crate::{cluster::Cluster, import::name_ports, work::about};
 
@@ -32,14 +31,11 @@ pub async fn build(
     finish::finish(cluster, built, &inputs.name, inputs.ready_timeout).await
 }
 
-/// Runs the instructions. Returns a snapshot of the cache, and the settings that [`store_config`] has yet to give it.
-pub async fn build_cold(
-    cluster: Cluster<'_>,
-    inputs: &DockerfileBuild,
-) -> Result<(String, Scope), Failure> {
+/// Runs the instructions, and does not start the entry point.
+pub async fn build_cold(cluster: Cluster<'_>, inputs: &DockerfileBuild) -> Result<Cold, Failure> {
     let built = Stages::new(cluster, inputs).build(inputs.target).await;
     let built = built.map_err(|failure| about(&inputs.path, &failure))?;
-    Ok((built.steps.end().await?, built.scope))
+    built.end().await
 }
 
 /// What a caller changes about the start of a Dockerfile's result.

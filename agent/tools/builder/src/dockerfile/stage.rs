@@ -5,7 +5,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use client::failure::Failure;
 use container::{
     context::Context,
-    dockerfile::{Action, Dockerfile, Instruction, Scope, Stage, Transfer, TransferSource},
+    dockerfile::{
+        Action, Dockerfile, Instruction, LocalSources, Scope, Stage, Transfer, TransferSource,
+    },
     git,
     image::{Location, Pull},
 };
@@ -45,15 +47,35 @@ pub struct DockerfileBuild {
 /// A stage, as far as it is built.
 pub(super) struct Built<'a> {
     pub scope: Scope,
+    pub sources: LocalSources,
     pub steps: Steps<'a>,
+}
+
+/// A stage whose instructions have all run.
+pub struct Cold {
+    /// A snapshot of the cache.
+    pub snapshot: String,
+    /// The settings, which [`super::store_config`] has yet to give to the snapshot.
+    pub scope: Scope,
+    pub sources: LocalSources,
+}
+
+impl Built<'_> {
+    pub async fn end(self) -> Result<Cold, Failure> {
+        Ok(Cold {
+            snapshot: self.steps.end().await?,
+            scope: self.scope,
+            sources: self.sources,
+        })
+    }
 }
 
 /// Builds the stages of a Dockerfile.
 pub(super) struct Stages<'a> {
     cluster: Cluster<'a>,
     inputs: &'a DockerfileBuild,
-    /// The scope and the last snapshot of the stages that others have needed.
-    done: BTreeMap<usize, (Scope, String)>,
+    /// The stages that others have needed.
+    done: BTreeMap<usize, Cold>,
 }
 
 impl<'a> Stages<'a> {
@@ -111,8 +133,13 @@ impl<'a> Stages<'a> {
         built: &mut Built<'a>,
         index: usize,
     ) -> Result<(), Failure> {
-        let Built { scope, steps } = built;
-        match scope.apply(instruction).map_err(refused)? {
+        let Built {
+            scope,
+            sources,
+            steps,
+        } = built;
+        let action = scope.apply(instruction).map_err(refused)?;
+        match &action {
             Action::Set => Ok(()),
             Action::Ignored => {
                 eprintln!("    ignored");
@@ -120,33 +147,40 @@ impl<'a> Stages<'a> {
             }
             Action::Run(work) => {
                 let mut files = Vec::new();
-                for transfer in run::transfers(&work) {
-                    files.push(self.files(transfer, index).await?);
+                for transfer in run::transfers(work) {
+                    files.push(self.files(transfer, index, sources).await?);
                 }
                 run::step(
                     steps,
                     self.cluster,
-                    &work,
+                    work,
                     scope,
                     files,
                     &self.inputs.secrets,
                 )
                 .await
             }
-            Action::Folders(paths) => copy::folders(steps, &paths, &scope.config.user).await,
+            Action::Folders(paths) => copy::folders(steps, paths, &scope.config.user).await,
             Action::Copy(transfer) => {
-                let files = self.files(transfer, index).await?;
+                let files = self.files(transfer.clone(), index, sources).await?;
                 let cluster = self.cluster;
                 let key = files.key();
                 steps
                     .step(key, async |machine| files.deliver(machine, cluster).await)
                     .await
             }
-        }
+        }?;
+        sources.note(&action);
+        Ok(())
     }
 
-    /// Finds the files of a transfer in the stage `index`. Builds their stage if necessary.
-    async fn files(&mut self, transfer: Transfer, index: usize) -> Result<CopiedFiles, Failure> {
+    /// Finds the files of a transfer in the stage `index`. Builds their stage if necessary, and adds its `sources`.
+    async fn files(
+        &mut self,
+        transfer: Transfer,
+        index: usize,
+        sources: &mut LocalSources,
+    ) -> Result<CopiedFiles, Failure> {
         let is_repository = |source: &TransferSource| matches!(source, TransferSource::Path(url) if git::is_repository(url));
         if self.inputs.is_on_node && transfer.sources.iter().any(is_repository) {
             return Err(Failure::refused(
@@ -158,14 +192,14 @@ impl<'a> Stages<'a> {
         let Some(name) = &transfer.from else {
             return CopiedFiles::here(transfer, &self.inputs.files).await;
         };
-        let snapshot = self.open(name, index).await?.steps.end().await?;
-        Ok(CopiedFiles::in_snapshot(transfer, snapshot))
+        let donor = self.open(name, index).await?.end().await?;
+        sources.add_stage(&donor.sources);
+        Ok(CopiedFiles::in_snapshot(transfer, donor.snapshot))
     }
 
     /// Returns the result of one of the first `before` stages, or else of booting an image.
     async fn open(&mut self, name: &str, before: usize) -> Result<Built<'a>, Failure> {
-        let by_number = name.parse().ok().filter(|number| *number < before);
-        let Some(index) = self.inputs.file.stage(name, before).or(by_number) else {
+        let Some(index) = self.inputs.file.earlier_stage(name, before) else {
             return self
                 .boot(name)
                 .await
@@ -174,13 +208,17 @@ impl<'a> Stages<'a> {
         if !self.done.contains_key(&index) {
             let built = Box::pin(self.build(index)).await;
             let built = built.map_err(|failure| about(format_args!("stage {name}"), &failure))?;
-            self.done
-                .insert(index, (built.scope, built.steps.end().await?));
+            self.done.insert(index, built.end().await?);
             eprintln!("==> stage {name} is built");
         }
-        let (scope, snapshot) = &self.done[&index];
+        let Cold {
+            snapshot,
+            scope,
+            sources,
+        } = &self.done[&index];
         Ok(Built {
             scope: scope.inherited(),
+            sources: sources.clone(),
             steps: Steps::after(self.cluster, self.inputs.cache, snapshot.clone()),
         })
     }
@@ -209,6 +247,7 @@ impl<'a> Stages<'a> {
         let image = base::import(self.cluster, &container, tiny, vm.free_bytes).await?;
         Ok(Built {
             scope: self.inputs.global.for_image(container.image.config),
+            sources: LocalSources::default(),
             steps: Steps::boot(self.cluster, *cache, vm, image).await?,
         })
     }

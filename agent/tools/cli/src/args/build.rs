@@ -45,7 +45,7 @@ pub struct TinyArg {
 /// Arguments of `image build`.
 #[derive(Debug, Args)]
 pub struct BuildArgs {
-    /// For `dev`: the only paths that the build gets of its directory, with the directories above them.
+    /// For `dev`: the only paths that a Compose build gets of its directory, with the directories above them.
     #[arg(skip)]
     pub only: Option<BTreeSet<PathBuf>>,
     /// Directory with the files for COPY and ADD. With --compose, the directory that the VM gets [default there: that

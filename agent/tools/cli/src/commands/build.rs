@@ -17,10 +17,12 @@ use builder::{
 };
 use client::{failure::Failure, map::lease::Lease};
 use container::dockerfile::{Dockerfile, Scope, Variables};
-use proto::v1::{Image, Snapshot};
 use serde_json::json;
 
-pub(super) use self::for_packages::read_project;
+pub(super) use self::{
+    for_packages::read_project,
+    sources::{Consulted, clean},
+};
 use crate::{
     args::{build::BuildArgs, choices::accelerator},
     context::Context,
@@ -37,9 +39,21 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
     if let Some(path) = &args.save_project {
         return save_project(context, &args, path).await;
     }
-    let inputs = Inputs::read(context, &args).await?;
-    let (snapshot, image) =
-        with_cluster(context, async |cluster| inputs.build(cluster).await).await?;
+    let (snapshot, image) = if args.compose.is_empty() {
+        let inputs = read_dockerfile(context, &args).await?;
+        let built = with_cluster(context, async |cluster| {
+            dockerfile::build(cluster, &inputs).await
+        });
+        built
+            .await
+            .map(|(snapshot, image)| (snapshot, Some(image)))?
+    } else {
+        let (inputs, _) = read_compose(context, &args).await?;
+        let built = with_cluster(context, async |cluster| {
+            builder::compose::build(cluster, &inputs).await
+        });
+        (built.await?, None)
+    };
 
     let name = snapshot.name.clone();
     let mut result = json!({"snapshot": SnapshotView::from(snapshot)});
@@ -57,7 +71,7 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
 }
 
 async fn save_project(context: &Context, args: &BuildArgs, path: &Path) -> Result<(), Failure> {
-    let (project, files) = pack_project(args).await?;
+    let (project, files, _) = pack_project(args).await?;
     fs::copy(&files.archive, path).map_err(|error| about(path.display(), &refused(error)))?;
     let config = project.config();
     context.data(&json!({
@@ -67,10 +81,11 @@ async fn save_project(context: &Context, args: &BuildArgs, path: &Path) -> Resul
     }))
 }
 
-async fn pack_project(args: &BuildArgs) -> Result<(Project, ProjectFiles), Failure> {
+async fn pack_project(args: &BuildArgs) -> Result<(Project, ProjectFiles, Consulted), Failure> {
     let (project, sources) = compose::read_project(args, arguments(&args.arguments))?;
+    let consulted = sources.consulted();
     let files = ProjectFiles::pack(move |scratch| sources.bundle(scratch));
-    Ok((project, interruptible(files).await?))
+    Ok((project, interruptible(files).await?, consulted))
 }
 
 /// Runs `work` under a lease, which deletes its VMs at the end, also after an interruption.
@@ -97,41 +112,13 @@ pub(super) async fn with_cluster<T>(
     done.and_then(|done| ended.map(|()| done))
 }
 
-/// All that the options name. It is read before the cluster is changed.
-pub(super) enum Inputs {
-    Dockerfile(Box<DockerfileBuild>),
-    Compose(Box<ComposeBuild>),
-}
-
-impl Inputs {
-    pub async fn read(context: &Context, args: &BuildArgs) -> Result<Self, Failure> {
-        if args.compose.is_empty() {
-            return Ok(Self::Dockerfile(read_inputs(context, args).await?.into()));
-        }
-        let (project, files) = pack_project(args).await?;
-        Ok(Self::Compose(
-            read_compose(context, args, project, files).await?.into(),
-        ))
-    }
-
-    async fn build(&self, cluster: Cluster<'_>) -> Result<(Snapshot, Option<Image>), Failure> {
-        match self {
-            Self::Dockerfile(inputs) => {
-                let (snapshot, image) = dockerfile::build(cluster, inputs).await?;
-                Ok((snapshot, Some(image)))
-            }
-            Self::Compose(inputs) => Ok((builder::compose::build(cluster, inputs).await?, None)),
-        }
-    }
-}
-
-async fn read_compose(
+/// Reads all that the options name, before the cluster is changed.
+pub(super) async fn read_compose(
     context: &Context,
     args: &BuildArgs,
-    project: Project,
-    files: ProjectFiles,
-) -> Result<ComposeBuild, Failure> {
-    Ok(ComposeBuild {
+) -> Result<(ComposeBuild, Consulted), Failure> {
+    let (project, files, consulted) = pack_project(args).await?;
+    let inputs = ComposeBuild {
         name: name(args, &project.folder_name)?,
         project,
         files,
@@ -142,10 +129,15 @@ async fn read_compose(
         cache: cache_options(args),
         ready_timeout: args.ready_timeout,
         is_on_node: false,
-    })
+    };
+    Ok((inputs, consulted))
 }
 
-async fn read_inputs(context: &Context, args: &BuildArgs) -> Result<DockerfileBuild, Failure> {
+/// Like [`read_compose`].
+pub(super) async fn read_dockerfile(
+    context: &Context,
+    args: &BuildArgs,
+) -> Result<DockerfileBuild, Failure> {
     let folder = args.context.as_deref().unwrap_or(Path::new("."));
     let path = args
         .file
@@ -171,7 +163,7 @@ async fn read_inputs(context: &Context, args: &BuildArgs) -> Result<DockerfileBu
     };
 
     Ok(DockerfileBuild {
-        files: files(folder, &path)?.limited_to(args.only.clone()).into(),
+        files: files(folder, &path)?.into(),
         secrets: Secrets::read(&args.secrets)?,
         name: name(
             args,

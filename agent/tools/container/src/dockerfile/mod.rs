@@ -10,7 +10,7 @@ mod words;
 pub use self::{
     mount::{Mount, MountKind},
     scope::{Action, Run, Scope, Variables, absolute, expand},
-    sources::{LocalSource, local_sources},
+    sources::{LocalSource, LocalSources},
 };
 
 /// A Dockerfile. Its variables are not replaced yet.
@@ -192,6 +192,12 @@ impl Dockerfile {
             }
         }
         patterns
+    }
+
+    /// Finds the stage that `--from` names, by name or number, among the first `before`.
+    pub fn earlier_stage(&self, name: &str, before: usize) -> Option<usize> {
+        let by_number = name.parse().ok().filter(|number| *number < before);
+        self.stage(name, before).or(by_number)
     }
 
     /// Finds a stage by name, among the first `before`.

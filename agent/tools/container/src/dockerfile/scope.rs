@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, path::Path};
 
 use guest::container::{BUSYBOX, Config, PATH};
+use serde_json::json;
 
 use super::{
     Dockerfile, Instruction, InstructionKind, Mount, Problem, RunCommand, Stage, SyntaxError,
@@ -191,7 +192,10 @@ impl Scope {
             InstructionKind::Copy(transfer) => return self.transfer(transfer).map(Action::Copy),
             InstructionKind::Volume(paths) => {
                 let paths = paths.iter().map(|path| self.path(path));
-                return paths.collect::<Result<_, _>>().map(Action::Folders);
+                let paths: Vec<_> = paths.collect::<Result<_, _>>()?;
+                let volumes = paths.iter().map(|path| (path.clone(), json!({})));
+                self.config.volumes.extend(volumes);
+                return Ok(Action::Folders(paths));
             }
             InstructionKind::Workdir(path) => {
                 self.config.working_dir = self.path(path)?;

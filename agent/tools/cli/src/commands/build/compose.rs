@@ -8,7 +8,7 @@ mod loader;
 mod variables;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     env,
     path::{self, Path, PathBuf},
 };
@@ -132,6 +132,7 @@ pub(super) fn add_project(
     let shell = Shell {
         all: environment,
         used: Variables::new(),
+        asked: BTreeSet::new(),
     };
     let mut loader = Loader { shell, sources };
     let mut scope = Variables::new();
@@ -171,6 +172,7 @@ pub(super) fn add_project(
             services.insert(name.clone(), service);
         }
     }
+    loader.sources.consulted.variables = loader.shell.asked;
     Ok(Found {
         variables: loader.shell.used,
         services,
@@ -221,6 +223,11 @@ fn add_files(
 ) -> Result<(), Failure> {
     let mut paths = Vec::from_iter(texts(&service["label_file"]));
     paths.extend(secrets(model, service).filter_map(|one| one["file"].as_str()));
+    // Unlike a mount, these are read once.
+    sources
+        .consulted
+        .files
+        .extend(paths.iter().map(PathBuf::from));
     for (_, mount) in entries(&service["volumes"]) {
         paths.extend(mount["path"].as_str());
         let options = &model["volumes"][field(mount, "volume").unwrap_or("")]["driver_opts"];

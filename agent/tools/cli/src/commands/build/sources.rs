@@ -27,6 +27,17 @@ const OF_GUEST: &str = "/bin /boot /dev /etc/docker /etc/forkypig /etc/hostname 
 /// As in Linux.
 const MAX_LINKS: usize = 40;
 
+/// What the reading of a project has depended on. Paths in its folder are relative.
+#[derive(Clone, Default)]
+pub struct Consulted {
+    /// The files that were read or looked for, so they need not exist.
+    pub files: BTreeSet<PathBuf>,
+    /// The names of the shell's variables, whether or not they are set.
+    pub variables: BTreeSet<String>,
+    /// All files that the guest gets.
+    pub sent: BTreeSet<PathBuf>,
+}
+
 /// Takes paths that are absolute, or relative to `folder`.
 #[derive(Default)]
 pub struct Sources {
@@ -41,6 +52,7 @@ pub struct Sources {
     /// Directories whose other files the guest also gets, each with its `.dockerignore`. See [`Self::complete`].
     rests: BTreeSet<(PathBuf, String)>,
     pub absent: Vec<String>,
+    pub consulted: Consulted,
     /// What the project takes from outside its folder.
     pub outside: BTreeSet<PathBuf>,
     pub images: BTreeSet<String>,
@@ -63,7 +75,20 @@ impl Sources {
         clean(&self.folder.join(path))
     }
 
-    pub fn is_file(&self, path: &Path) -> bool {
+    pub fn consulted(&self) -> Consulted {
+        let own = |path: &Path| relative(&self.folder, &self.absolute(path)).to_owned();
+        let absent = self.absent.iter().map(Path::new);
+        let files = self.consulted.files.iter().map(PathBuf::as_path);
+        let sent = self.entries.iter().filter(|path| !path.is_dir());
+        Consulted {
+            files: files.chain(absent).map(own).collect(),
+            variables: self.consulted.variables.clone(),
+            sent: sent.map(|path| own(path)).collect(),
+        }
+    }
+
+    pub fn is_file(&mut self, path: &Path) -> bool {
+        self.consulted.files.insert(path.to_owned());
         let path = self.absolute(path);
         self.texts.contains_key(&path) || path.is_file()
     }
@@ -78,6 +103,7 @@ impl Sources {
         if let Some(text) = self.texts.get(&self.absolute(file)) {
             return Ok(text.clone());
         }
+        self.consulted.files.insert(file.to_owned());
         self.add_entry(file)?;
         fs::read(self.absolute(file))
             .and_then(|bytes| text::check_lines(text::decode_lossy(&bytes)))

@@ -1,432 +1,347 @@
-//! Decides which files and settings a build depends on. When one of them changes, the machine is replaced.
+//! Finds the present versions of what a build has reported that it depends on. A machine is outdated when one of them differs.
 
 use std::{
-    collections::BTreeMap,
-    ffi::{OsStr, OsString},
-    fs, io,
-    os::unix::ffi::OsStrExt as _,
-    path::Path,
+    collections::{BTreeMap, BTreeSet},
+    env, fs,
+    io::{self, stdout},
+    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
+    path::{Path, PathBuf},
 };
 
-use builder::work::{about, refused};
-use clap::{Args as _, Command, FromArgMatches as _};
+use builder::{
+    compose::ServiceBuild,
+    work::{about, refused},
+};
 use client::failure::Failure;
-use container::dockerfile::{Dockerfile, LocalSource, local_sources};
+use container::{dockerfile::LocalSource, ignore::Ignore};
+use serde::{Deserialize, Serialize};
 use toml::Spanned;
-use tree::{Kind, Node, mirror::Listing, names};
-
-use crate::{
-    args::build::BuildArgs,
-    commands::build::{self, arguments},
-    project::{FILE, Project, Settings, is_env_file, short_hash},
-    text,
+use tree::{
+    Kind,
+    mirror::{Listing, below},
+    names,
 };
 
-/// A change of a file with one of these names rebuilds.
-const DEPENDENCIES: &str = "build.gradle build.gradle.kts bun.lock Cargo.lock Cargo.toml composer.json composer.lock \
-    environment.yml Gemfile Gemfile.lock go.mod go.sum gradle.lockfile mix.exs mix.lock package-lock.json package.json \
-    packages.lock.json Pipfile Pipfile.lock pnpm-lock.yaml poetry.lock pom.xml pyproject.toml setup.cfg setup.py uv.lock yarn.lock";
+use super::{
+    copies::{Copies, is_git_directory, is_whole, path_of},
+    options,
+};
+use crate::{
+    commands::build::{arguments, clean},
+    output::printable,
+    project::{FILE, Project, is_env_file, short_hash},
+};
 
-/// Tools keep changing these by themselves, so the `COPY` of a directory leaves them out if Git ignores them.
-const CACHES: &str = ".DS_Store .git .mypy_cache .pytest_cache .ruff_cache .venv __pycache__ node_modules .log .pyc .swp ~";
-
-/// What a warm snapshot was built from: a short hash for each file, and for the settings.
+/// A short hash for each file and each value.
 pub type Inputs = BTreeMap<String, String>;
 
-/// The files that the settings and the Dockerfile make inputs.
-#[derive(Default)]
-struct Selection {
-    /// These are read from the disk, because Git may ignore them.
-    named: Vec<String>,
-    /// These select among the files that Git lists.
-    patterns: Vec<glob::Pattern>,
+/// What a build has used.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Dependencies {
+    /// The files that it has read or looked for. Those in the project have relative paths.
+    pub files: BTreeSet<PathBuf>,
+    /// The variables of the shell that Compose has looked for.
+    pub variables: BTreeSet<String>,
+    pub builds: Vec<ServiceBuild>,
+    /// True if the machine has the project at the same path as this computer.
+    pub has_own_path: bool,
 }
 
-/// Returns the present inputs of the project's build. `files` are those of the worktree.
-pub(super) fn of(project: &Project, files: &Listing) -> Result<Inputs, Failure> {
-    let mut selection = Selection::default();
-    selection.add_build_files(project)?;
-    selection.add_copied(project, files)?;
-    selection.add_rebuild_setting(project, files)?;
+/// The worktree, or the fixed copy that a build has got of it.
+#[derive(Clone, Copy)]
+pub struct Files<'a> {
+    /// What Git lists.
+    pub listed: &'a Listing,
+    /// The project's directory.
+    pub root: &'a Path,
+    /// For a copy, the directory that stands for `/`.
+    pub copy: Option<&'a Path>,
+}
 
-    let mut inputs = Inputs::from([(FILE.to_owned(), settings_hash(&project.settings))]);
-    for path in &selection.named {
-        match fs::read(project.root.join(path)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            bytes => {
-                let bytes = bytes.map_err(|error| about(path, &refused(error)))?;
-                inputs.insert(path.to_owned(), short_hash(&bytes));
-            }
+impl<'a> Files<'a> {
+    pub fn of(project: &'a Project, listed: &'a Listing) -> Self {
+        Self {
+            listed,
+            root: &project.root,
+            copy: None,
         }
     }
 
-    let usual = Vec::from_iter(DEPENDENCIES.split(' ').map(str::as_bytes));
-    let is_compose = project.is_compose();
-    for (path, node) in files {
-        let name = names::split(path).1;
-        if usual.contains(&name)
-            || is_python_requirements(path)
-            || is_compose && (name.starts_with(b"Dockerfile") || name.ends_with(b".Dockerfile"))
-            || selection
-                .patterns
-                .iter()
-                .any(|pattern| matches(pattern, path))
-        {
-            inputs
-                .entry(names::show(path))
-                .or_insert_with(|| version_hash(project, path, node));
+    /// Covers a file's content and its permissions, or a link's target. `None` for anything else.
+    fn version(&self, path: &Path, follows_link: bool) -> io::Result<Option<String>> {
+        let listed = self.listed.get(path.as_os_str().as_bytes());
+        let listed = listed.filter(|node| node.kind == Kind::File && self.copy.is_none());
+        let path = match (self.copy, path.strip_prefix("/")) {
+            (Some(copy), Ok(below)) => copy.join(below),
+            _ => self.root.join(path),
+        };
+
+        let found = if follows_link {
+            path.metadata()
+        } else {
+            path.symlink_metadata()
+        };
+        Ok(match found {
+            Ok(found) if found.is_symlink() => {
+                Some(short_hash(path.read_link()?.as_os_str().as_bytes()))
+            }
+            Ok(found) if found.is_file() => {
+                let content = match listed {
+                    Some(node) => node.hash,
+                    None => blake3::Hasher::new()
+                        .update_reader(fs::File::open(path)?)?
+                        .finalize()
+                        .into(),
+                };
+                // A copy is always readable.
+                Some(short_hash(
+                    &[&content[..], &(found.mode() & 0o377).to_le_bytes()].concat(),
+                ))
+            }
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
+            _ => None,
+        })
+    }
+}
+
+impl Dependencies {
+    pub fn inputs(&self, project: &Project, files: Files<'_>) -> Result<Inputs, Failure> {
+        let mut copied = named_inputs(project, files.listed)?;
+        for build in self.relevant_builds(project) {
+            let copies = Copies::new(files, build);
+            for source in &build.sources.0 {
+                copied.extend(copied_inputs(project, &copies, source)?);
+            }
         }
+
+        let mut inputs = self.values(project)?;
+        let copied = copied.iter().map(|path| (path, false));
+        for (path, follows_link) in copied.chain(self.files.iter().map(|path| (path, true))) {
+            let name = names::show(path.as_os_str().as_bytes());
+            let version = files.version(path, follows_link);
+            let version = version.map_err(|error| about(&name, &refused(error)))?;
+            inputs.extend(version.map(|version| (name, version)));
+        }
+        Ok(inputs)
+    }
+
+    /// Fails if only the user can know which files the build has needed.
+    pub fn check_known(&self, project: &Project) -> Result<(), Failure> {
+        let is_unknown = |source: &&LocalSource| {
+            source.is_followed_by_run && (is_whole(source) || is_git_directory(source))
+        };
+        let mut sources = self
+            .relevant_builds(project)
+            .flat_map(|build| &build.sources.0);
+        let Some(source) = sources
+            .find(is_unknown)
+            .filter(|_| project.settings.rebuild.is_none())
+        else {
+            return Ok(());
+        };
+
+        let what = if is_whole(source) {
+            "all files of its context"
+        } else {
+            ".git"
+        };
+        Err(Failure::usage(
+            format!(
+                "a RUN of the build gets {what}, so nobody knows which changes need a new build"
+            ),
+            &format!(
+                "list the files that it needs in {FILE}, as in rebuild = [\"package.json\"]; the list may be empty"
+            ),
+        ))
+    }
+
+    /// Leaves out the services that each refresh builds again.
+    fn relevant_builds(&self, project: &Project) -> impl Iterator<Item = &ServiceBuild> {
+        let has_own_refresh = project.settings.refresh.is_some();
+        let all = self.builds.iter();
+        all.filter(move |build| has_own_refresh || !build.is_refreshed)
+    }
+
+    fn values(&self, project: &Project) -> Result<Inputs, Failure> {
+        let settings = &project.settings;
+        let of_build = (
+            settings.build.get_ref(),
+            settings.dir.as_ref().map(Spanned::get_ref),
+            settings.options.as_ref().map(Spanned::get_ref),
+            self.has_own_path.then_some(&project.root),
+        );
+        let mut inputs = Inputs::from([(
+            FILE.to_owned(),
+            short_hash(format!("{of_build:?}").as_bytes()),
+        )]);
+
+        let names = self
+            .variables
+            .iter()
+            .filter(|name| *name != options::DIRECTORY);
+        let mut values = BTreeMap::from_iter(
+            names.filter_map(|name| Some((name.clone(), env::var(name).ok()?))),
+        );
+        values.extend(arguments(
+            &options::parse(project, &project.root)?.arguments,
+        ));
+        inputs.extend(
+            values
+                .iter()
+                .map(|(name, value)| (format!("${name}"), short_hash(value.as_bytes()))),
+        );
+        Ok(inputs)
+    }
+}
+
+/// Returns the files of `source` whose effects a sync cannot update.
+fn copied_inputs(
+    project: &Project,
+    copies: &Copies<'_>,
+    source: &LocalSource,
+) -> Result<Vec<PathBuf>, Failure> {
+    // With `rebuild`, the user says which files of a directory matter to a `RUN`.
+    let has_list = project.settings.rebuild.is_some();
+    if is_git_directory(source) || is_whole(source) && has_list && source.is_followed_by_run {
+        return Ok(Vec::new());
+    }
+
+    let excludes = Ignore::new(source.excludes.iter().map(String::as_str)).map_err(refused)?;
+    let mut inputs = Vec::new();
+    for found in copies.find(&source.path)? {
+        let is_needed = source.is_followed_by_run && !(found.is_directory && has_list);
+        let is_input = |file: &PathBuf| is_needed || !copies.is_synced(source, &found, file);
+        let mut files = Vec::new();
+        if is_input(&found.real) {
+            files.extend(copies.listed(&found)?.into_iter().filter(is_input));
+        }
+        if !project.is_compose() {
+            files.extend(copies.ignored(&found)?);
+        }
+
+        inputs.extend(
+            files
+                .into_iter()
+                .filter(|file| !excludes.ignores(found.inside(file))),
+        );
+        inputs.extend((found.path != found.real).then_some(found.path));
     }
     Ok(inputs)
 }
 
-impl Selection {
-    fn add_build_files(&mut self, project: &Project) -> Result<(), Failure> {
-        let build = project.settings.build.get_ref();
-        self.named.extend([
-            build.clone(),
-            ".dockerignore".to_owned(),
-            format!("{build}.dockerignore"),
-        ]);
-        if project.is_compose() {
-            let entries = fs::read_dir(&project.root).map_err(refused)?.flatten();
-            let files = entries.filter(|entry| {
-                is_env_file(entry.file_name().as_bytes()) && entry.path().is_file()
-            });
-            self.named
-                .extend(files.flat_map(|entry| entry.file_name().into_string()));
-        }
-        Ok(())
-    }
-
-    fn add_copied(&mut self, project: &Project, files: &Listing) -> Result<(), Failure> {
-        for (source, is_synced) in copied_sources(project)? {
-            // With `rebuild`, the user says which files matter to a copy of the whole project.
-            if source.is_empty() {
-                if !is_synced && project.settings.rebuild.is_none() {
-                    self.patterns.extend(glob::Pattern::new("*"));
-                }
-                continue;
-            }
-
-            self.named.extend(unlisted_files(project, &source, files)?);
-            if !is_synced {
-                self.patterns.extend(glob::Pattern::new(&source));
-
-                // The source may be a link to a directory of the project.
-                let real = project
-                    .root
-                    .join(&source)
-                    .canonicalize()
-                    .unwrap_or_default();
-                let real = real.strip_prefix(&project.root).ok().and_then(Path::to_str);
-                self.patterns
-                    .extend(real.into_iter().flat_map(glob::Pattern::new));
-            }
-        }
-        Ok(())
-    }
-
-    fn add_rebuild_setting(&mut self, project: &Project, files: &Listing) -> Result<(), Failure> {
-        for entry in project.settings.rebuild.iter().flatten() {
-            let path = entry
-                .get_ref()
-                .trim_start_matches("./")
-                .trim_end_matches('/');
-            let pattern =
-                glob::Pattern::new(path).map_err(|error| project.mistake(entry, error.msg))?;
-            if project.root.join(path).is_file() {
-                self.named.push(path.to_owned());
-            } else if files.keys().any(|file| matches(&pattern, file)) {
-                self.patterns.push(pattern);
-            } else {
-                return Err(
-                    project.mistake(entry, &format!("the worktree has no file like {path}"))
-                );
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Covers only the settings that affect a build.
-fn settings_hash(settings: &Settings) -> String {
-    let values = (
-        settings.build.get_ref(),
-        settings.dir.as_ref().map(Spanned::get_ref),
-        settings.options.as_ref().map(Spanned::get_ref),
-    );
-    short_hash(format!("{values:?}").as_bytes())
-}
-
-/// Covers a file's content, whether it is executable, and the content that a link leads to.
-fn version_hash(project: &Project, path: &[u8], node: &Node) -> String {
-    let target =
-        (node.kind == Kind::Link).then(|| fs::read(project.root.join(OsStr::from_bytes(path))));
-    let target = target.and_then(Result::ok).unwrap_or_default();
-    short_hash(&[&node.hash[..], &[u8::from(node.mode & 0o100 != 0)], &target].concat())
-}
-
-fn is_python_requirements(path: &[u8]) -> bool {
-    let (directory, name) = names::split(path);
-    name.ends_with(b".txt")
-        && (name.starts_with(b"requirements") || names::split(directory).1 == b"requirements")
-}
-
-/// Returns what the Dockerfile reads of the worktree, each path with whether the sync keeps all its effects up to date.
-fn copied_sources(project: &Project) -> Result<Vec<(String, bool)>, Failure> {
-    // The build reports a file that cannot be read.
-    let text = fs::read(project.root.join(project.settings.build.get_ref()))
-        .and_then(|bytes| text::decode(&bytes));
-    let Ok(Ok(file)) = text.map(|text| Dockerfile::parse(&text)) else {
-        return Ok(Vec::new());
-    };
-    let args = build_args(project, false)?;
-    let (sources, folder) =
-        local_sources(&file, arguments(&args.arguments), args.target.as_deref())
-            .unwrap_or_default();
-    let dir = Path::new(
-        project
-            .settings
-            .dir
-            .as_ref()
-            .map_or(&folder, Spanned::get_ref),
-    );
-
-    let is_synced = |source: &LocalSource| {
-        let Some(destination) = source.destination.as_ref().map(Path::new) else {
-            return false;
-        };
-        let place = dir.join(&source.path);
-        let is_directory = expand(project, &source.path).any(|path| path.is_dir());
-        // With `rebuild`, the user says which files of a directory matter to a `RUN`.
-        if source.is_read && (!is_directory || project.settings.rebuild.is_none()) {
-            false
-        } else if source.keeps_parents {
-            destination == dir
-        } else {
-            destination == place || !is_directory && Some(destination) == place.parent()
-        }
-    };
-    Ok(sources
-        .iter()
-        .map(|source| (source.path.clone(), is_synced(source)))
-        .collect())
-}
-
-/// The paths that a source with wildcards stands for.
-fn expand(project: &Project, source: &str) -> impl Iterator<Item = std::path::PathBuf> + use<> {
-    let root = glob::Pattern::escape(&project.root.to_string_lossy());
-    let found = glob::glob(&format!("{root}/{source}"));
-    found.into_iter().flatten().flatten()
-}
-
-/// Returns the files that `source` names although Git ignores them, also below a directory. A lone `*` names none in particular.
-fn unlisted_files(
+/// Returns the files that count whatever the build reports: those of `rebuild`, and the `.env` files that Compose gets.
+pub(super) fn named_inputs(
     project: &Project,
-    source: &str,
-    files: &Listing,
-) -> Result<Vec<String>, Failure> {
-    if source == "*" {
-        return Ok(Vec::new());
+    listed: &Listing,
+) -> Result<BTreeSet<PathBuf>, Failure> {
+    let mut named = BTreeSet::new();
+    if project.is_compose() {
+        let entries = fs::read_dir(&project.root).map_err(refused)?.flatten();
+        let files = entries
+            .filter(|entry| is_env_file(entry.file_name().as_bytes()) && entry.path().is_file());
+        named.extend(files.map(|entry| entry.file_name().into()));
     }
-    let root = &project.root;
-    let context = build::files(root, &root.join(project.settings.build.get_ref()))?;
-    let found = expand(project, source);
 
-    // A program in the machine may have made a link, which must not expose the ignored files of its target.
-    let mut left = Vec::from_iter(found.filter(|path| {
-        path.with_file_name("")
-            .canonicalize()
-            .is_ok_and(|real| path.parent() == Some(&real))
-    }));
-    let mut unlisted = Vec::new();
-    while let Some(path) = left.pop() {
-        let Some(name) = path.strip_prefix(root).ok().and_then(Path::to_str) else {
-            continue;
-        };
-        if files.contains_key(name.as_bytes()) || context.excludes(name.as_ref()) {
-            continue;
-        }
-        if path.is_file() {
-            unlisted.push(name.to_owned());
-        } else if path.is_dir() && !path.is_symlink() {
-            let entries = fs::read_dir(&path).map_err(|error| about(name, &refused(error)))?;
-            let is_cache = |name: &OsStr| {
-                CACHES
-                    .split(' ')
-                    .any(|end| name.as_bytes().ends_with(end.as_bytes()))
-            };
-            left.extend(
-                entries
-                    .flatten()
-                    .filter(|entry| !is_cache(&entry.file_name()))
-                    .map(|entry| entry.path()),
-            );
-        }
-    }
-    Ok(unlisted)
-}
-
-/// A pattern also matches all below a directory.
-fn matches(pattern: &glob::Pattern, path: &[u8]) -> bool {
-    names::with_ancestors(path).any(|part| pattern.matches(&String::from_utf8_lossy(part)))
-}
-
-pub(super) fn build_args(project: &Project, pulls: bool) -> Result<BuildArgs, Failure> {
-    let file = project.root.join(project.settings.build.get_ref());
-    let option = if project.is_compose() {
-        "--compose"
-    } else {
-        "--file"
+    let entries = Vec::from_iter(project.settings.rebuild.iter().flatten());
+    let path_in = |entry: &Spanned<String>| {
+        entry
+            .get_ref()
+            .trim_start_matches("./")
+            .trim_end_matches('/')
+            .to_owned()
     };
-    let mut words = Vec::from([
-        option.into(),
-        file.into_os_string(),
-        project.root.clone().into(),
-    ]);
-    words.extend(["--name", "dev"].map(OsString::from));
-    let options = project.settings.options.as_ref();
-    words.extend(
-        options
-            .into_iter()
-            .flat_map(|options| options.get_ref())
-            .map(OsString::from),
-    );
+    let real = |path: &Path| project.root.join(path).canonicalize().ok();
+    for entry in &entries {
+        let matched = matching(project, listed, &path_in(entry))
+            .map_err(|problem| project.mistake(entry, &problem))?;
+        for path in matched {
+            let is_plain = listed
+                .get(path.as_os_str().as_bytes())
+                .is_some_and(|node| node.kind == Kind::File);
+            let top = if is_plain { None } else { real("".as_ref()) };
+            let target = top
+                .zip(real(&path))
+                .filter(|(top, target)| *target != clean(&top.join(&path)));
 
-    let parsed =
-        BuildArgs::augment_args(Command::new("").no_binary_name(true)).try_get_matches_from(words);
-    let args = parsed
-        .and_then(|parsed| BuildArgs::from_arg_matches(&parsed))
-        .map_err(|error| {
-            let text = error.to_string();
-            let problem = text
-                .lines()
-                .next()
-                .unwrap_or_default()
-                .trim_start_matches("error: ");
-            let failure = options.map_or_else(
-                || Failure::usage(problem, ""),
-                |options| project.mistake(options, problem),
-            );
-            failure.and("`fpagent image build --help` lists the options")
-        })?;
-    Ok(BuildArgs {
-        pull: args.pull || pulls,
-        ..args
-    })
+            if let Some((top, target)) = target {
+                // A link may be from the machine, so it must not give the build an ignored file.
+                let inside = target.strip_prefix(top).unwrap_or(&target);
+                let files = listed_at(listed, inside);
+                let is_named = |other: &&Spanned<String>| {
+                    let other = project.root.join(path_in(other));
+                    !other.is_symlink()
+                        && other != project.root.join(&path)
+                        && real(&other).as_ref() == Some(&target)
+                };
+                if files.is_empty() && !entries.iter().any(is_named) {
+                    let problem = format!(
+                        "{} leads to {}, which Git does not list; name that too",
+                        path.display(),
+                        inside.display()
+                    );
+                    return Err(project.mistake(entry, &printable(&problem)));
+                }
+                named.extend(files);
+            }
+            named.insert(path);
+        }
+    }
+    Ok(named)
+}
+
+/// Returns the files that an entry of `rebuild` names. Only its exact path can name an ignored one.
+fn matching(project: &Project, listed: &Listing, entry: &str) -> Result<Vec<PathBuf>, String> {
+    if project.root.join(entry).is_file() {
+        return Ok(vec![entry.into()]);
+    }
+
+    let pattern = glob::Pattern::new(entry).map_err(|error| error.msg)?;
+    let matches = |file: &&Vec<u8>| {
+        names::with_ancestors(file).any(|part| pattern.matches(&String::from_utf8_lossy(part)))
+    };
+    let files = Vec::from_iter(
+        listed
+            .keys()
+            .filter(matches)
+            .map(|file| path_of(file).to_owned()),
+    );
+    if files.is_empty() {
+        return Err(format!("the worktree has no file like {entry}"));
+    }
+    Ok(files)
+}
+
+/// The listed files at `path` or below it.
+fn listed_at(listed: &Listing, path: &Path) -> Vec<PathBuf> {
+    let path = path.as_os_str().as_bytes();
+    let all = listed
+        .get_key_value(path)
+        .into_iter()
+        .chain(below(listed, path));
+    all.map(|(file, _)| path_of(file).to_owned()).collect()
+}
+
+/// Returns the names whose versions differ. Those that both have come first, because a changed build file can add many others.
+pub(super) fn changed<'i>(old: &'i Inputs, new: &'i Inputs) -> Vec<&'i String> {
+    let all = BTreeSet::from_iter(old.keys().chain(new.keys()));
+    let mut changed = Vec::from_iter(
+        all.into_iter()
+            .filter(|name| old.get(*name) != new.get(*name)),
+    );
+    changed.sort_by_key(|name| !old.contains_key(*name) || !new.contains_key(*name));
+    changed
+}
+
+/// True if the shell has emptied this input for our output, as in `fpagent dev -- pip freeze >requirements.txt`.
+pub(super) fn is_our_output(project: &Project, name: &str) -> bool {
+    let (Ok(output), Ok(file)) = (
+        rustix::fs::fstat(stdout()),
+        rustix::fs::stat(project.root.join(name)),
+    ) else {
+        return false;
+    };
+    file.st_size == 0 && (file.st_dev, file.st_ino) == (output.st_dev, output.st_ino)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns the inputs other than the build's own files. Git ignores `.env`, `key` and all in `gen`.
-    fn inputs(dockerfile: &str, settings: &str) -> Result<String, Failure> {
-        let folder = tempfile::tempdir()?;
-        let root = folder.path().canonicalize()?;
-        let listed = [
-            "app.py",
-            "conf/dev",
-            "conf/prod",
-            "deps.in",
-            "src/a",
-            "web/a.tgz",
-            "web/package.json",
-        ];
-        for path in listed
-            .iter()
-            .chain(&[".env", "key", "gen/a/b", "gen/a/b.pyc", "gen/private"])
-            .map(|path| root.join(path))
-        {
-            fs::create_dir_all(path.with_file_name(""))?;
-            fs::write(path, "")?;
-        }
-        std::os::unix::fs::symlink("src", root.join("link"))?;
-        fs::write(
-            root.join("Dockerfile"),
-            format!("FROM a AS first\nWORKDIR /app\n{dockerfile}"),
-        )?;
-        fs::write(root.join(".dockerignore"), "gen/private")?;
-        std::os::unix::fs::symlink("gen", root.join("to-gen"))?;
-        fs::write(root.join(FILE), format!("build = 'Dockerfile'\n{settings}"))?;
-
-        let files = Listing::from_iter(listed.map(|path| (path.into(), Node::default())));
-        let mut paths = Vec::from_iter(of(&Project::read(&root)?, &files)?.into_keys());
-        let is_always_there = |path: &String| {
-            [".dockerignore", "Dockerfile", FILE, "web/package.json"].contains(&path.as_str())
-        };
-        assert_eq!(
-            paths.extract_if(.., |path| is_always_there(path)).count(),
-            4
-        );
-        Ok(paths.join(" "))
-    }
-
-    #[test]
-    fn whatever_a_sync_cannot_update_rebuilds() {
-        let all = "app.py conf/dev conf/prod deps.in src/a web/a.tgz";
-        for (dockerfile, settings, expected) in [
-            ("COPY . .\nRUN make", "", all),
-            ("COPY . .\nRUN make", "rebuild = ['src']", "src/a"),
-            ("COPY src src\nRUN make\nCOPY . .", "", "src/a"),
-            ("COPY app.py .\nRUN make", "rebuild = []", "app.py"),
-            ("COPY . .\nRUN mkdir log && chown -R app .", "", ""),
-            ("COPY . .\nRUN echo $(cat app.py) >/made", "", all),
-            ("COPY *.py ./\nCOPY src src", "", ""),
-            ("COPY sr* ./", "", "src/a"),
-            ("COPY gen/* /srv/", "", "gen/a/b"),
-            ("ADD web/a.tgz web/\nADD app.py ./", "", "web/a.tgz"),
-            ("COPY . .", "rebuild = ['./src/', '*.py']", "app.py src/a"),
-            (
-                "COPY conf/dev /etc/\nCOPY src .",
-                "rebuild = []",
-                "conf/dev src/a",
-            ),
-            ("COPY key .env* ./", "", ".env key"),
-            ("COPY gen gen", "", "gen/a/b"),
-            ("COPY to-gen gen", "", ""),
-            ("COPY link /srv", "", "src/a"),
-            ("COPY . /srv", "", all),
-            ("COPY . /srv", "rebuild = ['src']", "src/a"),
-            ("COPY deps.in .\nRUN install\nCOPY . .", "", "deps.in"),
-            (
-                "RUN --mount=type=bind,source=deps.in,target=/d install",
-                "",
-                "deps.in",
-            ),
-            (
-                "ARG E=prod\nCOPY conf/$E /etc/c",
-                "options = ['--build-arg', 'E=dev']",
-                "conf/dev",
-            ),
-            (
-                "COPY src src\nFROM a\nWORKDIR /app\nCOPY --from=first /app/src /srv",
-                "",
-                "src/a",
-            ),
-            (
-                "COPY . .\nFROM a\nCOPY . /srv",
-                "options = ['--target', 'first']",
-                "",
-            ),
-            ("COPY . /srv\nFROM a\nWORKDIR /app\nCOPY . .", "", ""),
-        ] {
-            assert_eq!(
-                inputs(dockerfile, settings).unwrap(),
-                expected,
-                "{dockerfile}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_pattern_without_files_names_its_line() {
-        let failure = inputs("", "rebuild = ['requirments.txt']").unwrap_err();
-        assert!(
-            failure
-                .message()
-                .starts_with("forkypig.toml, line 2: the worktree has no file like")
-        );
-    }
-}
+mod tests;

@@ -6,7 +6,6 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    process,
     time::{Duration, SystemTime},
 };
 
@@ -19,7 +18,10 @@ use proto::v1::{
     OnHostLoss, ProtectVmRequest, Vm,
 };
 
-use super::{session::Dev, snapshots};
+use super::{
+    session::{Dev, write_file},
+    warm,
+};
 use crate::commands::{
     build::with_cluster,
     worktree_vm::{LIFETIME, ttl},
@@ -27,23 +29,31 @@ use crate::commands::{
 
 /// A file in the worktree's state, with the VM that is being replaced.
 const REPLACED: &str = "replaced";
+/// A file in the worktree's state, with the snapshot whose data the next VM gets.
+const DATA: &str = "data";
 /// A file in the worktree's state, with the egress policy that its VM has got from the build. The rest is the user's.
 const BUILT_EGRESS: &str = "built-egress";
 /// A file in the worktree's state, which exists until [`finish`] has run for a new VM. It has that VM's [`BUILT_EGRESS`].
 const UNFINISHED: &str = "unfinished";
 /// What to do if a setting of a deleted machine keeps the new one from starting.
-pub(super) const FORGET_HINT: &str = "`fpagent dev --rm` forgets the settings of the old machine";
+pub(super) const FORGET_HINT: &str = "`fpagent dev --rm` forgets the old machine";
 const SLEEP_AFTER: Duration = Duration::from_secs(15 * 60);
 /// How far the cluster's clock may be ahead.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(3600);
 
-/// Must be called before `old` is deleted.
-pub(super) fn remember(dev: &Dev<'_>, old: &Vm) -> io::Result<()> {
+/// Must be called before `old` is deleted. `data` is its snapshot, if the next VM gets its data.
+pub(super) fn remember(dev: &Dev<'_>, old: &Vm, data: Option<&str>) -> io::Result<()> {
+    write(&file(dev, DATA), &data.unwrap_or_default().to_owned())?;
     write(&file(dev, REPLACED), old)
 }
 
+/// Returns the `data` of a replacement that has not created its VM.
+pub(super) fn pending_data(dev: &Dev<'_>) -> io::Result<Option<String>> {
+    Ok(read(&file(dev, DATA))?.filter(|snapshot: &String| !snapshot.is_empty()))
+}
+
 /// How long the user has asked to keep a VM, if that is longer than usual. [`Duration::MAX`] is for ever.
-pub(super) fn longer_lifetime(vm: &Vm) -> Option<Duration> {
+fn longer_lifetime(vm: &Vm) -> Option<Duration> {
     let Some(end) = vm.expires_at else {
         return vm.lease.is_empty().then_some(Duration::MAX);
     };
@@ -54,12 +64,13 @@ pub(super) fn longer_lifetime(vm: &Vm) -> Option<Duration> {
     left.filter(|left| *left > LIFETIME + CLOCK_TOLERANCE)
 }
 
-pub(super) fn keep_for(time: Duration) -> Option<Keep> {
+fn keep_for(time: Duration) -> Option<Keep> {
     (time != Duration::MAX).then(|| ttl(time))
 }
 
 /// Lets the next machine start with the usual settings.
 pub(super) fn forget(dev: &Dev<'_>) -> io::Result<()> {
+    remove(&file(dev, DATA))?;
     remove(&file(dev, REPLACED))?;
     remove(&file(dev, UNFINISHED))
 }
@@ -98,7 +109,7 @@ pub(super) async fn create(dev: &Dev<'_>, cold: &str, warm: &str) -> Result<(), 
     };
     write(&file(dev, UNFINISHED), &built)?;
 
-    let forked = snapshots::fork(dev.context, warm, request).await;
+    let forked = warm::fork(dev.context, warm, request).await;
     forked.map(drop).map_err(|failure| match old {
         Some(_) => failure.and(FORGET_HINT),
         None => failure,
@@ -125,7 +136,8 @@ async fn egress_of_build(dev: &Dev<'_>, cold: &str) -> Result<EgressPolicy, Fail
 /// Does what needs the new VM, unless that has been done. The command that has created it may have been interrupted.
 pub(super) async fn finish(dev: &Dev<'_>, reach: &Reach) -> Result<(), Failure> {
     let Some(built) = read::<EgressPolicy>(&file(dev, UNFINISHED))? else {
-        return Ok(());
+        // A replacement may have been interrupted just before its deletion.
+        return Ok(forget(dev)?);
     };
     write(&file(dev, BUILT_EGRESS), &built)?;
     let Some(old) = read::<Vm>(&file(dev, REPLACED))? else {
@@ -265,11 +277,8 @@ fn read<T: Message + Default>(path: &Path) -> io::Result<Option<T>> {
     }
 }
 
-/// Several worktrees may write the same file at once.
 fn write(path: &Path, value: &impl Message) -> io::Result<()> {
-    let new = path.with_extension(process::id().to_string());
-    fs::write(&new, value.encode_to_vec())?;
-    fs::rename(new, path)
+    write_file(path, &value.encode_to_vec())
 }
 
 fn remove(path: &Path) -> io::Result<()> {

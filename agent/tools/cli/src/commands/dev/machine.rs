@@ -1,17 +1,19 @@
-//! The VM of a worktree: its creation, its syncs, and its lifetime.
+//! The VM of a worktree: its syncs, its commands, and its lifetime. [`super::replacement`] creates it.
 //!
 //! Each sync renews the lifetime. When that is over, the VM's node asks the guest whether it has work, and only then deletes it.
 
 use std::{
+    cell::Cell,
     ffi::OsString,
     fs::{self, File, TryLockError},
     path::Path,
     pin::pin,
     rc::Rc,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
-use apply::mirror::{Link, Mirror, Writer, examine_all, is_clean_after};
+use apply::mirror::{Link, Mirror, Role, examine_all, is_clean_after};
+use builder::machine::RunningVm;
 use client::{
     ask, change,
     failure::{Failure, FailureKind},
@@ -27,14 +29,16 @@ use tokio::{
 use tree::mirror::{COMMAND_ID, Listing, below};
 
 use super::{
-    inputs::{self, Inputs},
-    kept,
-    session::{Dev, Renewal, UNREVIEWED},
-    snapshots::{self, Notes, Purpose},
+    data, entry_point, kept,
+    notes::{Notes, start_mirror},
+    options,
+    replacement::find_outdated,
+    session::{ATTEMPTS, Dev, Renewal, UNREVIEWED},
 };
 use crate::{
     args::work::ExecArgs,
     commands::{
+        build::with_cluster,
         exec,
         worktree_vm::{COMMANDS, renew_lifetime, save_requests},
     },
@@ -43,42 +47,45 @@ use crate::{
     views::history::change_text,
 };
 
-/// How long the state of a replaced machine is kept, unless the user has given the machine a longer lifetime.
-const REPLACED_FOR: Duration = Duration::from_secs(24 * 3600);
 /// How long to wait for [`is_clean_after`] when a command has ended. It has no answer if the command was aborted.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
-/// How often a sync or a replacement begins again because a file or the policy has changed under it.
-const ATTEMPTS: usize = 4;
 
 pub(super) struct Machine<'a> {
-    dev: &'a Dev<'a>,
-    link: Link,
+    pub(super) dev: &'a Dev<'a>,
+    pub(super) link: Link,
     options: ApplyOptions,
     /// See [`COMMANDS`].
     commands: File,
-    /// The token of the base with which `refresh` has last succeeded.
-    refreshed: Option<u128>,
-    /// The files of the last sync, if it has succeeded, and what its machine was built from.
-    sent: Option<(Listing, Inputs)>,
+    /// The files of the last sync, if it has succeeded.
+    sent: Option<Listing>,
     /// The VM's process, when [`Self::is_stale`] last looked.
     pid: u32,
-    writer: Writer,
+    /// True once this command has begun a replacement.
+    pub(super) has_paused: Cell<bool>,
+    /// True while the sync that has created the machine is still under way.
+    pub(super) is_unused: bool,
+}
+
+/// The result of a sync.
+pub(super) struct Synced {
+    notes: Notes,
+    /// Why the machine does not run the worktree's code although it has its files.
+    pub problem: Option<Failure>,
+    /// What to tell the user if the entry point had ended before the sync.
+    pub entry_point_end: Option<String>,
 }
 
 impl<'a> Machine<'a> {
     pub fn new(dev: &'a Dev<'a>, options: ApplyOptions) -> Result<Self, Failure> {
         Ok(Self {
             dev,
-            link: Link {
-                reach: Rc::new(dev.context.reach()?),
-                vm: dev.identity.vm.clone(),
-            },
+            link: dev.link(&dev.identity.vm)?,
             options,
             commands: File::create(dev.worktree.state.join(COMMANDS))?,
-            refreshed: None,
             sent: None,
             pid: 0,
-            writer: Writer::Unknown,
+            has_paused: Cell::new(false),
+            is_unused: false,
         })
     }
 
@@ -91,42 +98,57 @@ impl<'a> Machine<'a> {
     }
 
     /// Brings the machine up to date.
-    pub async fn sync(&mut self, renewal: Renewal) -> Result<(), Failure> {
+    pub async fn sync(&mut self, renewal: Renewal) -> Result<Synced, Failure> {
         let _turn = self.take_turn().await?;
-        Box::pin(self.prepare(renewal)).await.map(drop)
+        Box::pin(self.prepare(renewal)).await
+    }
+
+    /// Sends the files, and then starts the entry point again.
+    pub async fn restart(&mut self) -> Result<(), Failure> {
+        let _turn = self.take_turn().await?;
+        let Synced { notes, .. } = Box::pin(self.prepare(Renewal::IfOutdated)).await?;
+        save_requests(self.reach(), &self.link.vm).await?;
+
+        let project = self.dev.project()?;
+        let timeout = options::parse(&project, &project.root)?.ready_timeout;
+        with_cluster(self.context(), async |cluster| {
+            let machine = RunningVm::new(cluster.reach, self.link.vm.clone());
+            entry_point::restart(cluster, &machine, &notes, timeout).await
+        })
+        .await
     }
 
     /// True if the worktree has changed since the last sync, or if the VM may have, by an undo. Does not wake the VM.
     pub async fn is_stale(&mut self) -> Result<bool, Failure> {
         let (files, found) = join!(self.dev.worktree.list(), self.describe());
         let files = files?;
-        let inputs = inputs::of(&self.dev.project()?, &files)?;
 
         // A VM that is asleep or deleted stays so until a file changes.
         let pid = found.map_or(0, |found| found.pid);
         let has_new_process = pid != 0 && std::mem::replace(&mut self.pid, pid) != pid;
-        Ok(has_new_process || self.sent != Some((files, inputs)))
+        Ok(has_new_process || self.sent != Some(files))
     }
 
-    /// Like [`Self::sync`], but counts as a running command until [`Self::finish`]. Returns the arguments that run `command`.
+    /// Like [`Self::sync`], but counts as a running command until [`Self::finish`]. Also returns the arguments that run `command`.
     pub async fn begin_command(
         &mut self,
         renewal: Renewal,
         subdirectory: &Path,
         command: Vec<OsString>,
-    ) -> Result<ExecArgs, Failure> {
+    ) -> Result<(Synced, ExecArgs), Failure> {
         let _turn = self.take_turn().await?;
-        let notes = Box::pin(self.prepare(renewal)).await?;
+        let synced = Box::pin(self.prepare(renewal)).await?;
+        let notes = &synced.notes;
         self.commands.lock_shared()?;
-        self.writer = Writer::Command(SystemTime::now());
         save_requests(self.reach(), &self.link.vm).await?;
 
         let directory = subdirectory.as_os_str().as_encoded_bytes();
-        let has_files = |(files, _): &(Listing, _)| below(files, directory).next().is_some();
+        let has_files = |files: &Listing| below(files, directory).next().is_some();
         if !self.sent.as_ref().is_some_and(has_files) {
             notes.create_directory(&self.link, subdirectory).await?;
         }
-        Ok(notes.program(&self.dev.project()?, &self.link.vm, subdirectory, command))
+        let program = notes.program(&self.dev.project()?, &self.link.vm, subdirectory, command);
+        Ok((synced, program))
     }
 
     /// Runs the program of [`Self::begin_command`], and brings its changes back, even if it has failed or was interrupted.
@@ -143,8 +165,7 @@ impl<'a> Machine<'a> {
                 ran = &mut running => (ran, timeout(ANSWER_TIMEOUT, asking).await == Ok(true)),
             }
         };
-        // Only a look tells the guest that `refresh` has succeeded.
-        if is_clean && self.refreshed.is_none() {
+        if is_clean {
             return ran;
         }
         match (ran, self.finish().await) {
@@ -168,7 +189,8 @@ impl<'a> Machine<'a> {
 
     pub async fn remove(&mut self) -> Result<(), Failure> {
         let _turn = self.take_turn().await?;
-        self.check_unused()?;
+        self.exclude_commands()?;
+        self.resume_if_paused().await?;
         kept::forget(self.dev)?;
         let vm = self.link.vm.clone();
         let unreadable =
@@ -178,198 +200,134 @@ impl<'a> Machine<'a> {
             .look()
             .await
             .map_err(|failure| failure.and(&unreadable))?;
-        if self.bring_back(mirror).await?.is_none() {
+        let exists = self.bring_back(mirror).await?.is_some();
+        self.forget_previous().await?;
+        if !exists {
             return self.context().say("this worktree has no machine");
         }
         self.delete().await?;
         self.context().say(format_args!("{vm} deleted"))
     }
 
-    async fn prepare(&mut self, mut renewal: Renewal) -> Result<Notes, Failure> {
+    async fn prepare(&mut self, mut renewal: Renewal) -> Result<Synced, Failure> {
         self.sent = None;
-        let mut attempts = 0;
-        let (mirror, files) = loop {
-            attempts += 1;
-            let renewing = renew_lifetime(self.reach(), &self.link.vm);
-            let (files, mirror, renewed) = join!(self.dev.worktree.list(), self.look(), renewing);
-            let (mirror, mut files) = (renewed.and(mirror)?, files?);
-            let has_changes = mirror
-                .as_ref()
-                .is_some_and(|mirror| !mirror.status.changes.is_empty());
-            let mirror = self.bring_back(mirror).await?;
-            if has_changes {
-                files = self.dev.worktree.list().await?;
+        self.is_unused = false;
+        self.resume_if_paused().await?;
+        // A new machine and its refresh take rounds of their own.
+        for attempt in 0..2 * ATTEMPTS {
+            let (mirror, mut files) = self.catch_up().await?;
+            let Some(mut mirror) = mirror else {
+                Box::pin(self.create(&mut files, renewal)).await?;
+                renewal = renewal.after_creation();
+                continue;
+            };
+            kept::finish(self.dev, self.reach()).await?;
+
+            let project = self.dev.project()?;
+            let notes = Notes::of(&mirror)?;
+            data::remember_declared(self.dev, &project, &notes)?;
+            let is_asked_for = matches!(renewal, Renewal::Fresh | Renewal::Rebuild);
+            let outdated = if is_asked_for {
+                None
+            } else {
+                find_outdated(&project, &notes, &files)?
+            };
+            if is_asked_for || outdated.is_some() && renewal != Renewal::Never {
+                Box::pin(self.replace(&mirror, outdated, &mut files, renewal)).await?;
+                renewal = renewal.after_creation();
+                continue;
             }
 
-            let mut mirror = self.renew(mirror, &mut files, renewal).await?;
-            renewal = Renewal::IfStale;
-            if self.check_unused().is_err() {
-                mirror.remember_versions(&files)?;
-            } else {
-                mirror.forget_versions().await?;
-            }
             match mirror.send(&files).await {
-                Ok(true) => break (mirror, files),
-                Ok(false) if attempts < ATTEMPTS => {}
-                Ok(false) => {
-                    let problem =
-                        "a program in the machine keeps changing files that have changed here too";
-                    return Err(Failure::refused(problem, "stop it, or let Git ignore them"));
+                Ok(true) => {}
+                Ok(false) => continue,
+                Err(_) if attempt < ATTEMPTS && self.dev.worktree.list().await? != files => {
+                    continue;
                 }
-                Err(_) if attempts < ATTEMPTS && self.dev.worktree.list().await? != files => {}
                 Err(failure) => return Err(failure),
             }
-        };
+            self.dev.worktree.accept_rules()?;
+            self.sent = Some(files);
 
-        self.dev.worktree.accept_rules()?;
-        let notes = Notes::of(&mirror)?;
-        self.sent = Some((files, notes.inputs.clone()));
-        if mirror.status.needs_refresh {
-            // A failure must not prevent the commands with which the user looks for its cause.
-            match notes.refresh(self.dev, &self.link).await {
-                Ok(()) => self.refreshed = Some(mirror.status.token),
-                Err(failure) => eprintln!("fpagent: warning: {}", failure.message()),
+            let entry_point_end = entry_point::describe_end(&mirror);
+            let mut failed_refresh = None;
+            if mirror.status.needs_refresh
+                && (project.settings.refresh.is_some() || notes.is_compose())
+            {
+                failed_refresh = self.refresh(&mirror, &notes).await?;
+                // It may have changed an input of the build.
+                if renewal != Renewal::Never
+                    && find_outdated(&project, &notes, &self.dev.worktree.list().await?)?.is_some()
+                {
+                    continue;
+                }
             }
-        }
-        Ok(notes)
-    }
 
-    /// Returns the machine, after replacing it if it is missing or stale. A failed build leaves the old one.
-    async fn renew(
-        &mut self,
-        old: Option<Mirror<'a>>,
-        files: &mut Listing,
-        renewal: Renewal,
-    ) -> Result<Mirror<'a>, Failure> {
-        let inputs = inputs::of(&self.dev.project()?, files)?;
-        let is_replaced = old.is_some();
-        if let Some(mirror) = old {
-            kept::finish(self.dev, self.reach()).await?;
-            match changed_input(&Notes::of(&mirror)?.inputs, &inputs) {
-                None if renewal == Renewal::IfStale => return Ok(mirror),
-                None => {}
-                Some(path) => eprintln!(
-                    "==> {} has changed, and the build depends on it, so the machine is replaced",
-                    printable(path)
-                ),
-            }
-            self.check_unused()?;
-        }
-
-        let cold = snapshots::cold(self.dev, files, renewal).await?;
-        let warm = if is_replaced {
-            self.replace(&cold, files, renewal).await?
-        } else {
-            self.start(&cold, files, renewal, None).await?
-        };
-
-        self.dev.worktree.forget_returned()?;
-        kept::create(self.dev, &cold, &warm).await?;
-        let mut mirror = self
-            .look()
-            .await?
-            .ok_or_else(|| Failure::refused("the new machine was deleted", ""))?;
-        // What the entry point has written since the snapshot's last sync is no work of this worktree.
-        mirror.disown_changes().await?;
-        kept::finish(self.dev, self.reach()).await?;
-        Ok(mirror)
-    }
-
-    /// Returns a warm snapshot for the machine that follows `old`.
-    async fn start(
-        &self,
-        cold: &str,
-        files: &Listing,
-        renewal: Renewal,
-        old: Option<&Vm>,
-    ) -> Result<String, Failure> {
-        let egress = kept::users_egress(self.dev, old)?;
-        let warm = snapshots::warm(
-            self.dev,
-            cold,
-            files,
-            Purpose::Worktree,
-            renewal,
-            egress.as_ref(),
-        );
-        warm.await.map_err(|failure| match (&egress, old) {
-            (None, _) => failure,
-            (Some(_), Some(_)) => failure.and(
-                "the new machine starts with your policy, which `fpagent vm egress .` changes",
-            ),
-            (Some(_), None) => failure.and(kept::FORGET_HINT),
-        })
-    }
-
-    /// Deletes the machine, once the warm snapshot for the next one is ready. Returns that snapshot.
-    async fn replace(
-        &mut self,
-        cold: &str,
-        files: &mut Listing,
-        renewal: Renewal,
-    ) -> Result<String, Failure> {
-        let mut old = self.describe().await?;
-        for _ in 0..ATTEMPTS {
-            let warm = self.start(cold, files, renewal, Some(&old)).await?;
-
-            // Each of these steps takes a while, in which the user may have started a command, or changed files or the policy.
-            let _no_commands = self.exclude_commands()?;
-            examine_all(&self.link).await;
-            let mirror = self.look().await?;
-            self.bring_back(mirror).await?;
-            *files = self.dev.worktree.list().await?;
-            self.save(&self.describe().await?).await?;
-            let earlier = std::mem::replace(&mut old, self.describe().await?);
-            if kept::egress(&old) == kept::egress(&earlier) {
-                kept::remember(self.dev, &old)?;
-                self.delete().await?;
-                return Ok(warm);
-            }
+            let outdated = outdated.map(|outdated| {
+                Failure::refused(outdated.reason, "the next command deals with that")
+            });
+            return Ok(Synced {
+                notes,
+                problem: failed_refresh.or(outdated),
+                entry_point_end,
+            });
         }
         Err(Failure::refused(
-            "the machine was not replaced, because its egress policy keeps changing",
-            "try again when the policy is final",
+            "a program in the machine keeps changing files that have changed here too, or that the build depends on",
+            "stop it, or let Git ignore them",
         ))
     }
 
-    async fn describe(&self) -> Result<Vm, Failure> {
+    /// Brings the machine's changes back. Returns the machine, if it exists, and the worktree's files with these changes.
+    async fn catch_up(&mut self) -> Result<(Option<Mirror<'a>>, Listing), Failure> {
+        let renewing = renew_lifetime(self.reach(), &self.link.vm);
+        let (files, mirror, renewed) = join!(self.dev.worktree.list(), self.look(), renewing);
+        let (mirror, mut files) = (renewed.and(mirror)?, files?);
+
+        let has_changes = mirror
+            .as_ref()
+            .is_some_and(|mirror| !mirror.status.changes.is_empty());
+        let mirror = self.bring_back(mirror).await?;
+        if has_changes {
+            files = self.dev.worktree.list().await?;
+        }
+        Ok((mirror, files))
+    }
+
+    /// Runs `refresh`, and brings back what it has written. Its failure must not prevent the commands with which the
+    /// user looks for the cause, so that is a result.
+    async fn refresh(
+        &mut self,
+        mirror: &Mirror<'_>,
+        notes: &Notes,
+    ) -> Result<Option<Failure>, Failure> {
+        let failure = notes.refresh(self.dev, &self.link).await.err();
+        let refreshed = failure.is_none().then_some(mirror.status.token);
+        let mirror =
+            Mirror::look(self.link.clone(), &self.dev.worktree, Role::Own, refreshed).await?;
+        self.bring_back(Some(mirror)).await?;
+        Ok(failure)
+    }
+
+    pub(super) async fn describe(&self) -> Result<Vm, Failure> {
         let vm = &self.link.vm;
         ask!(self.reach(), vms.get_vm, GetVmRequest { vm: vm.clone() })
     }
 
-    /// Keeps the machine's state, which may be a database with the user's data.
-    async fn save(&self, old: &Vm) -> Result<(), Failure> {
+    pub(super) async fn set_power(&self, action: PowerAction) -> Result<(), Failure> {
         let vm = self.link.vm.clone();
-        let message = "before `fpagent dev` replaced it".to_owned();
-        let lifetime = kept::longer_lifetime(old);
-        let keep = kept::keep_for(lifetime.unwrap_or(REPLACED_FOR));
-        let name = format!(
-            "{vm}-{}",
-            ulid::Ulid::generate().to_string()[..10].to_lowercase()
-        );
-        let saved = change!(
+        change!(
             self.reach(),
-            snapshots.create_snapshot,
-            CreateSnapshotRequest {
+            vms.set_vm_power,
+            SetVmPowerRequest {
                 vm: vm,
-                name: name,
-                message: message,
-                keep: keep
+                action: action.into()
             }
-        )?;
-        let time = match lifetime {
-            None => "for a day",
-            Some(Duration::MAX) => "until you delete the snapshot",
-            Some(_) => "for the rest of its lifetime",
-        };
-        eprintln!(
-            "==> {time}, `fpagent fork @{}` gives you the old machine",
-            saved.name
-        );
-        Ok(())
+        )
+        .map(drop)
     }
 
-    async fn delete(&self) -> Result<(), Failure> {
+    pub(super) async fn delete(&self) -> Result<(), Failure> {
         let vm = self.link.vm.clone();
         change!(
             self.reach(),
@@ -383,7 +341,7 @@ impl<'a> Machine<'a> {
     }
 
     /// Applies the machine's changes to the worktree, and prints them. Fails if some remain.
-    async fn bring_back(
+    pub(super) async fn bring_back(
         &mut self,
         mut mirror: Option<Mirror<'a>>,
     ) -> Result<Option<Mirror<'a>>, Failure> {
@@ -406,7 +364,7 @@ impl<'a> Machine<'a> {
                 fs::write(self.dev.worktree.state.join(UNREVIEWED), path)?;
             }
 
-            let report = match one.bring_back(self.options, self.writer).await {
+            let report = match one.bring_back(self.options).await {
                 // The guest is not frozen, so a file may have changed while it was read.
                 Err(_) if attempts < ATTEMPTS => {
                     mirror = self.look().await?;
@@ -441,8 +399,8 @@ impl<'a> Machine<'a> {
     }
 
     /// `None` if the machine does not exist. Starts a stopped one, and waits for one that is starting.
-    async fn look(&self) -> Result<Option<Mirror<'a>>, Failure> {
-        let look = || Mirror::look(self.link.clone(), &self.dev.worktree, self.refreshed);
+    pub(super) async fn look(&self) -> Result<Option<Mirror<'a>>, Failure> {
+        let look = || Mirror::look(self.link.clone(), &self.dev.worktree, Role::Own, None);
         match look().await {
             Err(failure)
                 if !matches!(
@@ -452,7 +410,6 @@ impl<'a> Machine<'a> {
             looked => return looked.map(Some),
         }
 
-        let vm = || self.link.vm.clone();
         match self.describe().await {
             Err(failure) if failure.reason == Reason::NotFound => return Ok(None),
             Ok(found) if found.state() == VmState::Stopped => {
@@ -460,14 +417,7 @@ impl<'a> Machine<'a> {
                     "==> booting {}; --fresh would also start what the build has left running",
                     found.name
                 );
-                change!(
-                    self.reach(),
-                    vms.set_vm_power,
-                    SetVmPowerRequest {
-                        vm: vm(),
-                        action: PowerAction::Start.into()
-                    }
-                )?;
+                self.set_power(PowerAction::Start).await?;
                 self.wait_until_ready().await?;
             }
             // An interrupted command has forked or booted it. Only a fork has its mirror already.
@@ -479,7 +429,7 @@ impl<'a> Machine<'a> {
             }
             found => drop(found?),
         }
-        snapshots::start_mirror(&self.link, None).await?;
+        start_mirror(&self.link, None).await?;
         look().await.map(Some)
     }
 
@@ -492,12 +442,8 @@ impl<'a> Machine<'a> {
         ask!(self.reach(), vms.wait_vm, request.clone())
     }
 
-    fn check_unused(&self) -> Result<(), Failure> {
-        self.exclude_commands().map(drop)
-    }
-
     /// Fails if a command is running. New ones wait until the file is closed.
-    fn exclude_commands(&self) -> Result<File, Failure> {
+    pub(super) fn exclude_commands(&self) -> Result<File, Failure> {
         let file = File::create(self.dev.worktree.state.join(COMMANDS))?;
         match file.try_lock() {
             Err(TryLockError::WouldBlock) => Err(Failure::refused(
@@ -509,7 +455,7 @@ impl<'a> Machine<'a> {
     }
 
     /// Waits for the worktree's other syncs.
-    async fn take_turn(&self) -> Result<File, Failure> {
+    pub(super) async fn take_turn(&self) -> Result<File, Failure> {
         let file = File::create(self.dev.worktree.state.join("sync.lock"))?;
         for attempt in 0u64.. {
             match file.try_lock() {
@@ -522,13 +468,4 @@ impl<'a> Machine<'a> {
         }
         unreachable!("the range has no end")
     }
-}
-
-/// Prefers a file that both have, because a changed build file can turn many others into inputs.
-fn changed_input<'i>(old: &'i Inputs, new: &'i Inputs) -> Option<&'i String> {
-    let common = new.keys().filter(|path| old.contains_key(*path));
-    common
-        .chain(new.keys())
-        .chain(old.keys())
-        .find(|path| old.get(*path) != new.get(*path))
 }

@@ -5,16 +5,26 @@
 //!                       '--------> snapshot with a worktree's files --> the VM of each test     (stack)
 //! ```
 //!
-//! [`snapshots`] builds the first three, which all worktrees of a repository share. [`apply::mirror`] syncs the files.
+//! The worktrees of a repository share the [`cold`] and the [`warm`] snapshots. [`apply::mirror`] syncs the files. When one of a
+//! build's [`inputs`] changes, a [`replacement`] carries the machine's [`data`] over.
 
+mod builds;
+mod cold;
+mod copies;
+mod data;
+mod entry_point;
+mod fixed_copy;
 mod inputs;
 mod kept;
 mod machine;
+mod notes;
+mod options;
 mod ports;
+mod replacement;
 mod session;
-mod snapshots;
 mod stack;
 mod starts;
+mod warm;
 
 use std::{
     env,
@@ -34,7 +44,7 @@ use tokio::{
 };
 
 use self::{
-    machine::Machine,
+    machine::{Machine, Synced},
     session::{Dev, Renewal},
 };
 use super::worktree_vm;
@@ -47,6 +57,8 @@ use crate::{
 
 /// The least pause between two looks at the worktree.
 const WATCH_PAUSE: Duration = Duration::from_millis(200);
+/// This long after a sync, another one finds out what the servers have made of it. More would keep the machine from sleeping.
+const SECOND_LOOK: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(context: &Context, args: DevArgs) -> Result<(), Failure> {
     let identity = Identity::find().inspect_err(|failure| {
@@ -78,21 +90,43 @@ pub(super) async fn run(context: &Context, args: DevArgs) -> Result<(), Failure>
         ..ApplyOptions::default()
     };
     let mut machine = Machine::new(&dev, options)?;
+    let has_choice = options != ApplyOptions::default();
+    let done = use_machine(&mut machine, args, has_choice, &subdirectory).await;
+    let resumed = machine.abandon_replacement().await;
+    done.and(resumed)
+}
+
+/// `has_choice` is true if the user has said how to resolve conflicts.
+async fn use_machine(
+    machine: &mut Machine<'_>,
+    args: DevArgs,
+    has_choice: bool,
+    subdirectory: &Path,
+) -> Result<(), Failure> {
     let renewal = match args {
         DevArgs { rm: true, .. } => return interruptible(machine.remove()).await,
         DevArgs { rebuild: true, .. } => Renewal::Rebuild,
         DevArgs { fresh: true, .. } => Renewal::Fresh,
-        _ => Renewal::IfStale,
+        _ => Renewal::IfOutdated,
     };
+    if args.restart {
+        interruptible(machine.restart()).await?;
+    }
 
     if !args.command.is_empty() {
-        return run_command(&mut machine, renewal, &subdirectory, args.command).await;
+        return run_command(machine, renewal, subdirectory, args.command).await;
     }
-    if renewal != Renewal::IfStale || options != ApplyOptions::default() {
-        return interruptible(machine.sync(renewal)).await;
+    if renewal != Renewal::IfOutdated || args.restart || has_choice {
+        let synced = interruptible(machine.sync(renewal)).await?;
+        let ended = synced.entry_point_end;
+        if let Some(problem) = ended.as_ref().filter(|_| args.restart) {
+            return Err(Failure::refused(problem, ""));
+        }
+        warn(ended);
+        return synced.problem.map_or(Ok(()), Err);
     }
     match LocalSet::new()
-        .run_until(interruptible(watch(&dev, &mut machine)))
+        .run_until(interruptible(watch(machine)))
         .await
     {
         Err(failure) if matches!(failure.kind, FailureKind::Guest(_)) => machine.finish().await,
@@ -106,15 +140,44 @@ async fn run_command(
     subdirectory: &Path,
     command: Vec<OsString>,
 ) -> Result<(), Failure> {
-    let mut program = interruptible(machine.begin_command(renewal, subdirectory, command)).await?;
+    let (synced, mut program) =
+        interruptible(machine.begin_command(renewal, subdirectory, command)).await?;
+    warn(warnings(&synced));
     program.interactive = true;
     program.terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
-    machine.run_command(program).await
+
+    match (machine.run_command(program).await, synced.problem) {
+        (Err(failure), _) if failure.kind.exit_code() != 0 => Err(failure),
+        (_, Some(_)) => Err(Failure::refused(
+            "the command has succeeded, but `refresh` has failed before it, so it may have run outdated code",
+            "",
+        )),
+        (ran, None) => ran,
+    }
+}
+
+fn warnings(synced: &Synced) -> Vec<String> {
+    let problem = synced
+        .problem
+        .as_ref()
+        .map(|failure| failure.message().to_owned());
+    problem
+        .into_iter()
+        .chain(synced.entry_point_end.clone())
+        .collect()
+}
+
+fn warn(warnings: impl IntoIterator<Item = String>) {
+    for warning in warnings {
+        eprintln!("fpagent: warning: {warning}");
+    }
 }
 
 /// Serves the ports, and syncs whenever the machine is out of date. Ends only if the first sync fails.
-async fn watch(dev: &Dev<'_>, machine: &mut Machine<'_>) -> Result<(), Failure> {
-    machine.sync(Renewal::IfStale).await?;
+async fn watch(machine: &mut Machine<'_>) -> Result<(), Failure> {
+    let dev = machine.dev;
+    let mut shown = warnings(&machine.sync(Renewal::IfOutdated).await?);
+    warn(shown.clone());
 
     // Cookies ignore ports, so each machine needs a host name of its own.
     let vm = &dev.identity.vm;
@@ -124,20 +187,39 @@ async fn watch(dev: &Dev<'_>, machine: &mut Machine<'_>) -> Result<(), Failure> 
     }
     eprintln!("sending changes to {vm}; Ctrl-C ends this");
 
+    let mut second_look = Some(Instant::now() + SECOND_LOOK);
     loop {
         let begun = Instant::now();
         let is_stale = machine.is_stale().await;
         let pause = WATCH_PAUSE.max(begun.elapsed() * 5);
+        if matches!(is_stale, Ok(true)) {
+            second_look = Some(Instant::now() + SECOND_LOOK);
+        }
+
         let synced = match is_stale {
-            Ok(true) => machine.sync(Renewal::IfStale).await,
-            other => other.map(drop),
+            Ok(false) if second_look.take_if(|time| *time <= begun).is_none() => Ok(shown.clone()),
+            Ok(_) => machine
+                .sync(Renewal::Never)
+                .await
+                .map(|synced| warnings(&synced)),
+            Err(failure) => Err(failure),
         };
-        if let Err(failure) = synced {
-            eprintln!(
-                "{}\nfpagent: the machine is out of date, and the sync will be repeated",
-                failure.line()
-            );
-            sleep(25 * WATCH_PAUSE).await;
+        match synced {
+            Ok(now) => {
+                warn(
+                    now.iter()
+                        .filter(|warning| !shown.contains(warning))
+                        .cloned(),
+                );
+                shown = now;
+            }
+            Err(failure) => {
+                eprintln!(
+                    "{}\nfpagent: the machine is out of date, and the sync will be repeated",
+                    failure.line()
+                );
+                sleep(25 * WATCH_PAUSE).await;
+            }
         }
         sleep(pause).await;
     }

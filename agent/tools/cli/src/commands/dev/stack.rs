@@ -1,16 +1,16 @@
 //! `fpagent dev --stack`: the machine of one test. The fixtures of the packages start this, so that they need no logic of their own.
 //!
-//! The VM lives as long as this command's standard input. If the test's runner is killed, the pipe closes. If this command is
+//! The VM lives until this command's standard input has a line, or ends. If the test's runner is killed, the pipe closes. If this command is
 //! killed too, its lease ends.
 
 use std::{
     collections::BTreeMap,
     num::NonZeroU16,
-    rc::Rc,
+    path::PathBuf,
     time::{Duration, SystemTime},
 };
 
-use apply::mirror::{self, Link};
+use apply::mirror;
 use builder::cluster::{Cluster, PREFIX};
 use client::{ask, change, failure::Failure};
 use proto::v1::{ForkRequest, GetSnapshotRequest, Reason, set_serving_request::Change};
@@ -19,9 +19,11 @@ use tokio::task::LocalSet;
 use ulid::Ulid;
 
 use super::{
+    cold,
+    notes::Notes,
     ports,
     session::{Dev, Renewal},
-    snapshots::{self, Notes, Purpose, STACK_TTL},
+    warm::{self, Purpose, STACK_TTL, Start},
 };
 use crate::{
     commands::{build::with_cluster, worktree_vm::set_lifetime},
@@ -45,8 +47,10 @@ struct Stack<'a> {
     proxy: String,
     /// The local port of each port of the guest.
     ports: BTreeMap<NonZeroU16, u16>,
-    /// The arguments of `fpagent` that come before a program, to run it where `fpagent dev` would.
-    exec: Vec<String>,
+    /// The options of `exec` that run a program where `fpagent dev` would.
+    cwd: Option<PathBuf>,
+    service: Option<String>,
+    user: Option<String>,
     /// What to tell the user if the machine is kept.
     advice: String,
 }
@@ -103,10 +107,16 @@ async fn start(
         }
     }
 
-    let files = dev.worktree.list().await?;
-    let cold = snapshots::cold(dev, &files, Renewal::IfStale).await?;
-    let snapshot =
-        snapshots::warm(dev, &cold, &files, Purpose::Tests, Renewal::IfStale, None).await?;
+    let mut files = dev.worktree.list().await?;
+    let cold = cold::find_or_build(dev, &mut files, Renewal::IfOutdated).await?;
+    let start = Start {
+        cold: &cold.snapshot,
+        files: &files,
+        purpose: Purpose::Tests,
+        egress: None,
+        data: None,
+    };
+    let snapshot = start.find_or_make(dev, Renewal::IfOutdated).await?;
     let vm = fork(dev, cluster, &snapshot).await?;
     Ok((snapshot, vm))
 }
@@ -119,7 +129,7 @@ async fn fork(dev: &Dev<'_>, cluster: Cluster<'_>, snapshot: &str) -> Result<Str
         ..ForkRequest::default()
     };
     let (child, renewed) = tokio::join!(
-        snapshots::fork(dev.context, snapshot, request),
+        warm::fork(dev.context, snapshot, request),
         renew(cluster, snapshot)
     );
     match renewed {
@@ -150,27 +160,14 @@ async fn renew(cluster: Cluster<'_>, snapshot: &str) -> Result<(), Failure> {
 }
 
 async fn announce(dev: &Dev<'_>, vm: &str, snapshot: &str) -> Result<(), Failure> {
-    let reach = Rc::new(dev.context.reach()?);
+    let link = dev.link(vm)?;
+    let reach = &link.reach;
     let project = dev.project()?;
-    let ports = ports::forward(&reach, vm, &project.settings.ports)?;
+    let ports = ports::forward(reach, vm, &project.settings.ports)?;
     let first = ports.first();
 
-    let link = Link {
-        reach: Rc::clone(&reach),
-        vm: vm.to_owned(),
-    };
     let notes = Notes::parse(&mirror::notes(&link, &dev.worktree).await?)?;
     let program = notes.program(&project, vm, "".as_ref(), Vec::new());
-    let cwd = program.cwd.map(|path| path.to_string_lossy().into_owned());
-    let mut exec = vec!["exec".to_owned(), vm.to_owned()];
-    for (option, value) in [
-        ("cwd", cwd),
-        ("service", program.service),
-        ("user", program.user),
-    ] {
-        exec.extend(value.map(|value| format!("--{option}={value}")));
-    }
-    exec.push("--".to_owned());
 
     let mut advice =
         format!("The machine {vm} is kept for an hour:\n  fpagent logs {vm}\n  fpagent ssh {vm}\n");
@@ -180,9 +177,11 @@ async fn announce(dev: &Dev<'_>, vm: &str, snapshot: &str) -> Result<(), Failure
         snapshot,
         url: first.map(|(_, local)| format!("http://127.0.0.1:{local}")),
         base_url: first.map(|(port, _)| format!("http://localhost:{port}")),
-        proxy: format!("socks5://127.0.0.1:{}", ports::proxy(&reach, vm)?),
+        proxy: format!("socks5://127.0.0.1:{}", ports::proxy(reach, vm)?),
         ports: ports.iter().copied().collect(),
-        exec,
+        cwd: program.cwd,
+        service: program.service,
+        user: program.user,
         advice,
     };
     dev.context

@@ -1,5 +1,7 @@
 //! Replaces variables and reads `.env` files as Compose does, to learn which of the shell's variables it would read.
 
+use std::collections::BTreeSet;
+
 use client::failure::Failure;
 use container::dockerfile::Variables;
 
@@ -20,17 +22,21 @@ pub struct Shell {
     pub all: Variables,
     /// The variables that were read so far.
     pub used: Variables,
+    /// Their names, and those that were looked for in vain.
+    pub asked: BTreeSet<String>,
 }
 
 impl Shell {
     pub fn get(&mut self, name: &str, scope: &Variables) -> Option<String> {
         let Some(value) = self.all.get(name) else {
+            self.asked.insert(name.to_owned());
             return scope.get(name).cloned();
         };
         if OF_GUEST.contains(&name) {
             eprintln!("warning: the project gets the VM's ${name}, not yours");
             return None;
         }
+        self.asked.insert(name.to_owned());
         self.used.insert(name.to_owned(), value.clone());
         Some(value.clone())
     }
