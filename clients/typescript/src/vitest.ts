@@ -1,13 +1,13 @@
 /** Vitest's `test`, with the fixture `stack`. */
 
 import { dirname } from "node:path";
-import { test as base, beforeAll, expect, type TestAPI } from "vitest";
+import { test as base, beforeEach, type TestAPI } from "vitest";
 import { type Stack, withStack } from "./stack.js";
 
 export type { Stack };
 
-// Vitest counts a fixture's time as its test's, so the build must come before that.
-beforeAll(() => withStack(dirname(expect.getState().testPath ?? ""), async () => true), 3_600_000);
+// Vitest counts a fixture's time as that of its first user, so a hook waits for the build and for the fork.
+beforeEach<{ stack: Stack }>(({ stack }) => void stack, 3_600_000);
 
 export const test: TestAPI<{ stack: Stack }> = base.extend<{ stack: Stack }>({
   // The machine outlives the fixture, because a teardown can still fail. Vitest then skips those of earlier fixtures.

@@ -30,6 +30,26 @@ import os
 def test_is_killed(stack):
     os.kill(os.getpid(), 9)
 """
+OPTIONS_OF_RUN = """
+import multiprocessing, subprocess
+from concurrent.futures import ProcessPoolExecutor
+import pytest
+POOL = ProcessPoolExecutor(1, multiprocessing.get_context("fork"))
+def test_options(stack):
+    printed = stack.run("cat; pwd; echo $A; id -u", stdin="in ", cwd="tests", env={"A": "a=b"}, user="7")
+    assert printed == "in /app/tests\\na=b\\n7\\n"
+    assert stack.run(["sh", "-c", "exit 3"], check=False).exit_code == 3
+    with pytest.raises(subprocess.CalledProcessError):
+        stack.run("sleep 600", timeout=0.5)
+    assert POOL.submit(abs, -1).result() == 1
+"""
+TIMEOUT = """
+import time
+def test_has_waited(stack):
+    pass
+def test_is_slow(stack):
+    time.sleep(60)
+"""
 VITEST = """
 import { expect } from "vitest";
 import { test } from "forkypig/vitest";
@@ -44,6 +64,13 @@ test.extend({
     await stack.run("false");
   },
 })("teardown", ({ checked }) => {}, 120_000);
+test("options", async ({ stack }) => {
+  const options = { stdin: "in ", cwd: "tests", env: { A: "b" } };
+  expect(await stack.run("cat; pwd; echo $A", options)).toBe("in /app/tests\\nb\\n");
+  expect(await stack.run("sh", "-c", "echo $0", "a b")).toBe("a b\\n");
+  expect((await stack.run(["sh", "-c", "exit 3"], { check: false })).exitCode).toBe(3);
+}, 120_000);
+test("has waited", ({ stack }) => {}, 20);
 """
 PLAYWRIGHT = """
 import { test } from "forkypig/playwright";
@@ -53,6 +80,17 @@ test.extend({
     await stack.run("false");
   },
 })("teardown", ({ checked }) => {});
+"""
+HOOKS = """
+import { test } from "forkypig/playwright";
+test.describe(() => {
+  test.beforeAll(() => {});
+  test("harmless", ({ stack }) => stack.run("true"));
+});
+test.describe(() => {
+  test.beforeAll(({ request }) => request.post("/"));
+  test("seeded", () => {});
+});
 """
 
 
@@ -120,6 +158,16 @@ def test_pytest_keeps_only_the_machine_of_a_failed_test(notes):
     while len(machines()) > 2:
         assert time.monotonic() < deadline
         time.sleep(0.1)
+
+
+def test_pytest_neither_hangs_nor_counts_the_wait_for_a_fork(notes):
+    pytest = [sys.executable, "-m", "pytest", "-p", "forkypig.pytest_plugin", "--disable-plugin-autoload"]
+    (notes / "tests/test_more.py").write_text(TIMEOUT)
+    output = run(notes, *pytest, "-p", "pytest_timeout", "--timeout", "1", "tests/test_more.py")
+    assert "1 failed, 1 passed" in output and "FAILED tests/test_more.py::test_is_slow" in output
+
+    (notes / "tests/test_more.py").write_text(OPTIONS_OF_RUN)
+    assert "1 passed" in run(notes, *pytest, "tests/test_more.py")
 
 
 def test_the_wheel_alone_leads_to_a_login_a_fork_and_a_stack(notes, packages, laptop, tmp_path):
@@ -191,8 +239,12 @@ def test_playwright_and_vitest_give_each_test_its_own_stack(notes):
 
     (notes / "notes.test.js").write_text(VITEST)
     output = run(notes, "npx", "vitest", "run", "--no-color", "notes.test.js")
-    assert "2 failed | 2 passed" in output
+    assert "2 failed | 4 passed" in output
     assert [f"fpagent ssh {kept['name']}" in output for kept in machines()] == [True, True]
 
     (notes / "tests/teardown.spec.ts").write_text(PLAYWRIGHT)
     assert "1 failed" in run(notes, "npx", "playwright", "test", "teardown") and len(machines()) == 3
+
+    (notes / "tests/hooks.spec.ts").write_text(HOOKS)
+    output = run(notes, "npx", "playwright", "test", "hooks")
+    assert "1 failed" in output and "1 passed" in output and "beforeAll and afterAll have no stack" in output

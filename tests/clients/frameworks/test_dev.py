@@ -48,3 +48,52 @@ def test_services_see_the_worktree_through_mounts_and_copies(tmp_path):
 
     with subprocess.Popen([*dev, "--stack"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, **options) as stack:
         assert urllib.request.urlopen(json.loads(stack.stdout.readline())["url"]).read() == b"two"
+
+
+def test_a_replacement_keeps_volumes_and_follows_what_compose_has_read(tmp_path):
+    shop = write(tmp_path / "shop", {
+        "forkypig.toml": SHOP["forkypig.toml"],
+        "compose.yaml": """services:
+  web:
+    build: .
+    init: true
+    env_file: [conf/.env]
+    environment: [FROM_SHELL]
+    volumes: [".:/srv", "db:/db", "./uploads:/uploads", /srv/packages]
+volumes:
+  db:
+""",
+        "Dockerfile": """FROM small
+RUN mkdir /db /state && chown 7 /db /state
+VOLUME /state
+WORKDIR /srv
+COPY deps .
+RUN mkdir packages && cp deps packages/
+COPY . .
+USER 7
+CMD sleep 600
+""",
+        ".gitignore": ".env\nuploads\npackages\n",
+        "conf/.env": "KEY=first",
+        "conf/code": "one",
+        "deps": "1",
+    })
+    subprocess.run(["git", "init", "-q"], cwd=shop, check=True)
+    variables = os.environ | {"XDG_STATE_HOME": str(tmp_path)}
+
+    def fp(*words):
+        return subprocess.check_output([os.environ["FPAGENT"], *words], cwd=shop, text=True, env=variables)
+
+    def run(script, *options):
+        return fp("dev", *options, "--", "sh", "-ec", script)
+
+    run("echo a >/db/rows; echo b >/state/rows; touch /tmp/mark; echo two >conf/code")
+    fp("exec", ".", "--", "sh", "-c", "echo c >uploads/rows")
+    write(shop, {"conf/code": "three"})
+    assert run("cat conf/code; [ -e /tmp/mark ]", "--restart") == "three"
+
+    write(shop, {"conf/.env": "KEY=second", "deps": "2"})
+    variables["FROM_SHELL"] = "set"
+    script = "echo $KEY $FROM_SHELL $(cat packages/deps) $(cat /db/rows /state/rows /uploads/rows); [ ! -e /tmp/mark ]"
+    assert run(script) == "second set 2 a b c\n"
+    fp("dev", "--rm")
