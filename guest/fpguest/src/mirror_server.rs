@@ -47,6 +47,8 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_WAITING: usize = 64;
 /// How long the end of a command waits for the server.
 const END_TIMEOUT: Duration = Duration::from_millis(100);
+/// The id of each command that `fpagent dev` has not started.
+const OTHER_COMMAND: u128 = 0;
 const MAX_WATCHES: &str = "/proc/sys/fs/inotify/max_user_watches";
 
 /// The first start in a guest names the directory. `serve` is the server itself, with its socket as standard input.
@@ -120,6 +122,11 @@ fn answer(
             waiting.insert(id, client);
             return Ok(());
         }
+        // Its checkpoint must have the watches of the directories that it has created.
+        Request::Mirror(MirrorRequest::CommandEnded(OTHER_COMMAND)) => {
+            server.read_events()?;
+            return client.write_all(&[0]);
+        }
         Request::Mirror(MirrorRequest::CommandEnded(id)) => waiting.remove(&id),
         _ => None,
     };
@@ -183,12 +190,13 @@ pub fn command_id(env: &[impl AsRef<[u8]>]) -> Option<u128> {
 }
 
 /// Tells the server that a command has ended. Waits for its answer, which the command's checkpoint would otherwise delay.
-pub async fn report_end(id: u128) -> io::Result<()> {
+pub async fn report_end(id: Option<u128>) -> io::Result<()> {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    let request = tree::encode(&Request::Mirror(MirrorRequest::CommandEnded(id)))?;
     let reporting = async {
         let mut server = tokio::net::UnixStream::connect(SOCKET).await?;
+        let ended = MirrorRequest::CommandEnded(id.unwrap_or(OTHER_COMMAND));
+        let request = tree::encode(&Request::Mirror(ended))?;
         server.write_all(&request).await?;
         server.read_u8().await.map(drop)
     };

@@ -508,6 +508,25 @@ def test_an_undo_between_two_execs_leaves_the_worktree_alone(tree):
     assert tree.sh("cat results") == "results\n"
 
 
+def test_an_undo_tells_old_from_new_work_in_a_new_directory(tree):
+    tree.dev("mkdir -p new/deep; echo old >new/deep/old; echo reverted >>text")
+    tree.sh("git checkout -q text")
+    tree.dev("touch /other")
+    tree.fp("undo", ".")
+    tree.fp("exec", ".", "--", "sh", "-c", "echo work >/app/new/deep/work")
+    tree.dev("true")
+    assert tree.sh("cat new/deep/work; git status --short") == "work\n?? new/\n"
+
+    # A file with both cannot be taken apart.
+    tree.dev("echo reverted >>text")
+    tree.sh("git checkout -q text")
+    tree.dev("rm -f /other")
+    tree.fp("undo", ".")
+    tree.fp("exec", ".", "--", "sh", "-c", "echo work >>/app/text")
+    tree.dev("true", code=1)
+    assert "before its undo: text" in tree.errors and tree.sh("git status --short") == "?? new/\n"
+
+
 def test_a_boot_does_not_hide_an_undo(tree):
     def execute(script):
         tree.fp("exec", ".", "--", "sh", "-ec", f"cd /app; {script}")

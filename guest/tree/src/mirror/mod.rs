@@ -12,6 +12,8 @@ mod fanotify;
 #[cfg(target_os = "linux")]
 mod journal;
 #[cfg(target_os = "linux")]
+mod new_directories;
+#[cfg(target_os = "linux")]
 mod overtaken;
 #[cfg(target_os = "linux")]
 mod server;

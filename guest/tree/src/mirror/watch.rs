@@ -8,7 +8,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ffi::OsStr,
+    ffi::{CStr, OsStr},
     fs, io,
     mem::{MaybeUninit, take},
     os::{fd::OwnedFd, unix::ffi::OsStrExt as _},
@@ -20,7 +20,10 @@ use rustix::{
     io::Errno,
 };
 
-use super::{Base, History, Listing, Moment, Past, Status, below, extend_past};
+use super::{
+    Base, History, Listing, Moment, Past, Status, below, extend_past,
+    new_directories::NewDirectories,
+};
 use crate::{
     message::{Kind, Node},
     mounts,
@@ -48,6 +51,7 @@ pub struct Watch {
     /// The directory of each watch.
     directories: BTreeMap<i32, Vec<u8>>,
     watched: BTreeSet<Vec<u8>>,
+    new_directories: NewDirectories,
     /// The paths that may differ from the base. The empty path stands for all.
     suspects: BTreeSet<Vec<u8>>,
     /// The suspects that a program has written, or has moved to their places.
@@ -60,6 +64,8 @@ pub struct Watch {
     past: Past,
     /// The last event of each path. That of a directory also holds for all below it.
     moments: BTreeMap<Vec<u8>, Moment>,
+    /// The paths that may have changed in more than one run, so that no single moment describes them or what is below them.
+    undated: BTreeSet<Vec<u8>>,
     /// See [`History::was_active`].
     pub was_active: bool,
     /// The paths that a program has moved away.
@@ -80,6 +86,7 @@ impl Watch {
             events,
             directories: BTreeMap::new(),
             watched: BTreeSet::new(),
+            new_directories: NewDirectories::default(),
             suspects: [Vec::new()].into(),
             written: BTreeSet::new(),
             verdicts: BTreeMap::new(),
@@ -87,6 +94,7 @@ impl Watch {
             past: Past::new(),
             incarnation: (incarnation, number),
             moments: BTreeMap::new(),
+            undated: BTreeSet::new(),
             // Programs may have changed files since the boot.
             was_active: true,
             moved: BTreeSet::new(),
@@ -135,12 +143,40 @@ impl Watch {
                 touched.extend(paths.iter().cloned());
             }
 
+            for path in &touched {
+                self.was_active = self.was_active || !self.is_ignored(path);
+                self.suspects.insert(path.clone());
+            }
+
+            // The files of a new directory only need moments, because it is a suspect as a whole.
+            let name = event.file_name().map(CStr::to_bytes);
+            let new = self.new_directories.path(event.wd());
+            let parent = new.or(self.directories.get(&event.wd()).map(Vec::as_slice));
+            if let Some(path) = parent
+                .zip(name)
+                .map(|(parent, name)| names::join(parent, name))
+            {
+                if new.is_some() && !flags.contains(ReadFlags::ISDIR | ReadFlags::ATTRIB) {
+                    touched.push(path.clone());
+                }
+                let has_arrived = flags.intersects(ReadFlags::CREATE | ReadFlags::MOVED_TO);
+                if has_arrived && flags.contains(ReadFlags::ISDIR) && !self.is_ignored(&path) {
+                    match self.new_directories.add(&self.events, &self.top, &path) {
+                        Ok(found) if read_run(&self.incarnation.0)? == self.now.0 => {
+                            touched.extend(found)
+                        }
+                        _ => drop(self.undated.insert(path)),
+                    }
+                }
+            }
+
             for path in touched {
-                self.was_active = self.was_active || !self.is_ignored(&path);
                 self.now.1 += 1;
                 extend_past(&mut self.past, self.now);
-                self.moments.insert(path.clone(), self.now);
-                self.suspects.insert(path);
+                let earlier = self.moments.insert(path.clone(), self.now);
+                if earlier.is_some_and(|(run, _)| run != self.now.0) {
+                    self.undated.insert(path);
+                }
             }
         }
     }
@@ -148,7 +184,12 @@ impl Watch {
     /// Describes the changes of a `status` that [`Self::examine`] has just filled, and forgets the events of all other paths.
     pub fn history(&mut self, base: &Base, status: &Status) -> History {
         let changes = &status.changes;
-        let moments = changes.keys().filter_map(|path| {
+        // A deletion holds no work that could be from another run.
+        let (undated, dated): (BTreeSet<_>, _) = changes.keys().partition(|path| {
+            changes[*path].exists()
+                && names::with_ancestors(path).any(|part| self.undated.contains(part))
+        });
+        let moments = dated.into_iter().filter_map(|path| {
             let moments = names::with_ancestors(path).filter_map(|part| self.moments.get(part));
             Some((path.clone(), *moments.max()?))
         });
@@ -164,6 +205,9 @@ impl Watch {
         if status.unknown.is_empty() {
             self.moments.clone_from(&history.moments);
             self.moved.clone_from(&history.moved_away);
+            self.undated = undated.into_iter().cloned().collect();
+            let is_used = |watch| self.directories.contains_key(&watch);
+            self.new_directories.clear(&self.events, is_used);
         }
         history
     }
@@ -223,6 +267,8 @@ impl Watch {
     /// Must be called when the base of `path` has changed. It may be in a directory that was ignored so far.
     pub fn suspect(&mut self, path: &[u8]) {
         self.written.remove(path);
+        self.moments.remove(path);
+        self.undated.remove(path);
         // Git ignores no directory with a tracked file.
         for directory in names::with_ancestors(path).skip(1) {
             self.verdicts.remove(&[directory, b"/"].concat());

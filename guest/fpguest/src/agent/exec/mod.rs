@@ -305,9 +305,7 @@ impl Call {
         }
         output.cut();
         errors.cut();
-        if let Some(id) = self.mirror_id {
-            let _the_client_asks_again = mirror_server::report_end(id).await;
-        }
+        let _the_client_asks_again = mirror_server::report_end(self.mirror_id).await;
 
         self.end.send_replace(Some(FromProgram {
             end: Some(end),
