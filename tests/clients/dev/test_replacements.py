@@ -99,6 +99,15 @@ def test_data_survives_a_branch_that_does_not_declare_it(shop):
     assert shop.dev("cat /data/rows") == "row\n"
 
 
+def test_a_volume_outside_the_project_does_not_hide_a_new_build(shop):
+    # The source is behind two links.
+    shop.sh("ln -s deps middle; ln -s middle first; printf 'COPY first /venv/lib\\nVOLUME /venv\\n' >>Dockerfile")
+    assert shop.dev("cat /venv/lib") == "1\n"
+    shop.sh("echo 2 >deps")
+    shop.dev("true", code=2)
+    assert '"!/venv"' in shop.errors
+
+
 def test_a_volume_does_not_hide_the_packages_of_a_new_build(shop):
     shop.sh("sed -i 's|^COPY \\. \\.|RUN cp deps cache/installed\\nVOLUME /app/cache /data\\n&|' Dockerfile")
     shop.dev("echo row >/dev/shm/rows")

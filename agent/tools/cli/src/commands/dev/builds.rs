@@ -72,7 +72,7 @@ async fn build_dockerfile(
     let copy = Arc::new(FixedCopy::new(&project.root, files.clone())?);
     named
         .iter()
-        .try_for_each(|path| copy.add_build_file(path))?;
+        .try_for_each(|path| copy.add_with_links(path))?;
     listed_by_user.iter().try_for_each(|path| copy.add(path))?;
 
     let mut report = ServiceBuild {

@@ -172,8 +172,7 @@ async fn check_not_built(
 ) -> Result<(), Failure> {
     let listed = match path.strip_prefix(&notes.directory) {
         Ok(inside) => below(files, inside.as_os_str().as_bytes()).count(),
-        Err(_) if notes.is_compose() => 0,
-        Err(_) => return Ok(()),
+        Err(_) => 0,
     };
     let count = new.ask(script(COUNT_FILES, path)).await?;
     if count.trim().parse::<usize>().map_err(refused)? <= listed {

@@ -65,21 +65,20 @@ impl FixedCopy {
         let copies = Copies::new(worktree, build);
         for found in copies.find(&absolute("/", source)[1..])? {
             let files = [copies.listed(&found)?, copies.ignored(&found)?].concat();
-            if files.is_empty() && source == "*" {
+            // A link must not give the build an ignored file.
+            if files.is_empty() && (source == "*" || !found.is_directory) {
                 continue;
             }
-            for path in files.iter().chain([&found.real, &found.path]) {
-                // A link must not give the build an ignored file.
-                if found.is_directory || !files.is_empty() {
-                    self.add(path)?;
-                }
+            for path in files.iter().chain([&found.real]) {
+                self.add(path)?;
             }
+            self.add_with_links(&found.path)?;
         }
         Ok(())
     }
 
-    /// Adds a build file, if it exists, and the links that lead to it.
-    pub fn add_build_file(&self, path: &Path) -> Result<(), Failure> {
+    /// Adds a file, if it exists, and the links that lead to it.
+    pub fn add_with_links(&self, path: &Path) -> Result<(), Failure> {
         let mut path = self.worktree.join(path);
         for _ in 0..MAX_LINKS {
             self.add(&path)?;
