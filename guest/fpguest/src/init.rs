@@ -9,6 +9,7 @@
 mod container;
 mod end;
 pub mod entrypoint;
+mod launch;
 mod mounts;
 mod plan;
 mod programs;

@@ -13,7 +13,7 @@ use rustix::process::{Pid, WaitStatus};
 use super::{
     container::exit_code,
     end::{end_entry_point, kill_entry_point},
-    entrypoint::{NOT_STARTED, launch},
+    launch::{NOT_STARTED, launch},
     start::or_log,
     sys::Signals,
 };

@@ -7,7 +7,10 @@ use container::image::{Location, Pull, full_name};
 use guest::container::Config;
 use serde_json::{Value, json};
 
-use super::{docker::script, local, model::PullPolicy};
+use super::{
+    docker::script,
+    local::{self, PullPolicy},
+};
 use crate::{
     import::Container,
     machine::{RunningVm, check, show},

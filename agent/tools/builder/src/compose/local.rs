@@ -6,11 +6,18 @@ use client::failure::Failure;
 use container::image::{Location, Pull};
 use tokio::process::Command;
 
-use super::model::PullPolicy;
 use crate::{
     import::Container,
     work::{Work, refused},
 };
+
+/// When an image comes from its registry.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PullPolicy {
+    Never,
+    Missing,
+    Always,
+}
 
 /// The platform of all guests.
 const PLATFORM: &str = "linux/amd64";

@@ -16,20 +16,13 @@ use serde::Deserialize;
 use super::{
     docker::script,
     images::Images,
+    local::PullPolicy,
     service_builds::{ServiceBuild, Stages},
 };
 use crate::{
     machine::{RunningVm, tool},
     work::{about, refused},
 };
-
-/// When an image comes from its registry.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum PullPolicy {
-    Never,
-    Missing,
-    Always,
-}
 
 /// The output of `docker compose config`. It has only the services of the enabled profiles.
 #[derive(Deserialize)]

@@ -19,8 +19,9 @@ use tree::mirror::Listing;
 
 use super::{
     copies::{Copies, is_whole, path_of},
+    files::Files,
     fixed_copy::FixedCopy,
-    inputs::{self, Dependencies, Files},
+    inputs::{self, Dependencies},
     notes::Notes,
     options,
     session::Dev,

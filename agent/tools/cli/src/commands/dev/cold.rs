@@ -23,7 +23,8 @@ use tree::mirror::Listing;
 use super::{
     builds::{self, Built},
     copies::path_of,
-    inputs::{self, Dependencies, Files, Inputs},
+    files::Files,
+    inputs::{self, Dependencies, Inputs},
     notes::start_mirror,
     options,
     session::{ATTEMPTS, Dev, Renewal, UNREVIEWED, check_sent, write_file},

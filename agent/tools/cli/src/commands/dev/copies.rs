@@ -16,7 +16,7 @@ use client::failure::Failure;
 use container::{bundle::is_archive, context::Context, dockerfile::LocalSource};
 use tree::{Kind, mirror::below};
 
-use super::inputs::Files;
+use super::files::Files;
 use crate::commands::build;
 
 /// Tools keep changing these by themselves, so the `COPY` of a directory leaves them out if Git ignores them.

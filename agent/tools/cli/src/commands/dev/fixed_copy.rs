@@ -16,7 +16,7 @@ use container::dockerfile::absolute;
 use tempfile::TempDir;
 use tree::mirror::Listing;
 
-use super::{copies::Copies, inputs::Files};
+use super::{copies::Copies, files::Files};
 use crate::commands::build::clean;
 
 /// As in Linux.

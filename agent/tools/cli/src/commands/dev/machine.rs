@@ -32,7 +32,7 @@ use super::{
     data, entry_point, kept,
     notes::{Notes, start_mirror},
     options,
-    replacement::find_outdated,
+    outdated::find_outdated,
     session::{ATTEMPTS, Dev, Renewal, UNREVIEWED},
 };
 use crate::{

@@ -18,74 +18,19 @@ use tree::mirror::Listing;
 use ulid::Ulid;
 
 use super::{
-    cold, data,
-    inputs::{self, Files},
-    kept,
+    cold, data, kept,
     machine::Machine,
     notes::Notes,
+    outdated::Outdated,
     session::{ATTEMPTS, Renewal},
     warm::{Purpose, Start},
 };
-use crate::{
-    commands::{build::with_cluster, worktree_vm::ttl},
-    output::printable,
-    project::{FILE, Project},
-};
+use crate::commands::{build::with_cluster, worktree_vm::ttl};
 
 /// A file in the worktree's state, which exists while a replacement has paused the machine.
 const PAUSED: &str = "paused";
 /// How long the snapshot of a replacement stays if its command is killed.
 const UNUSED_TTL: Duration = Duration::from_secs(24 * 3600);
-
-const KEEP_EXAMPLE: &str = r#"keep = ["/var/lib/postgresql"]"#;
-
-/// Why a machine differs from what a build would make now.
-pub(super) struct Outdated {
-    pub reason: String,
-    /// True if the next build may declare volumes that the last one has not.
-    has_new_build_file: bool,
-}
-
-pub(super) fn find_outdated(
-    project: &Project,
-    notes: &Notes,
-    files: &Listing,
-) -> Result<Option<Outdated>, Failure> {
-    let Some(dependencies) = &notes.dependencies else {
-        return Err(Failure::refused(
-            "an earlier release has built the machine",
-            &format!(
-                "name the directories with its data in {FILE}, as in {KEEP_EXAMPLE}, and run `fpagent dev --rebuild`"
-            ),
-        ));
-    };
-
-    let present = dependencies.inputs(project, Files::of(project, files))?;
-    let mut changed = inputs::changed(&notes.inputs, &present);
-    changed.retain(|name| !inputs::is_our_output(project, name));
-    Ok(changed.first().map(|name| Outdated {
-        reason: format!(
-            "{} has changed, and the build depends on it",
-            printable(name)
-        ),
-        has_new_build_file: changed.iter().any(|name| project.directs_build(name)),
-    }))
-}
-
-impl Outdated {
-    fn refusal(&self) -> Failure {
-        Failure::refused(
-            format!(
-                "{}, but a new machine would have none of this one's data",
-                self.reason
-            ),
-            &format!(
-                "name the directories to carry over in {FILE}, as in {KEEP_EXAMPLE}, or replace it without them: \
-                 `fpagent dev --fresh`, or --rebuild for newer base images"
-            ),
-        )
-    }
-}
 
 impl<'a> Machine<'a> {
     /// Creates the missing machine. An interrupted replacement may have left it some data.
